@@ -48,4 +48,8 @@ pub enum SafetyRule {
     RequireSameTables,
     /// So it does if the coordinator may have dropped a partition during its local read.
     RequireSameTopology,
+    /// That announcement must have arrived before the read began.
+    IgnoreLaterAnnouncements,
+    /// A promise waits for the writes of its key that are in the log, but not in a memtable yet.
+    AwaitLogged,
 }

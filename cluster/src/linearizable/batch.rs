@@ -7,6 +7,8 @@
 //! This changes no rule of the protocol. It is the round of a [`KeyOp`] whose own record turns out to be the greatest, so
 //! the proposal can be built in advance. A write that fails here continues as a `KeyOp`, with a new ballot.
 //!
+//! If the own record is on disk, it is read while the promises are on their way.
+//!
 //! Invariant: a write is in one phase, and leaves it once. It is proposed only when another replica has promised its
 //! ballot and has no newer record. A replica that is lost for a write has no further vote on it. A batch of `n` writes
 //! owns `2n` IDs: one for each write, and then one for each set of proposals.
@@ -14,7 +16,7 @@
 use annulus_engine::model::{Instant, RecordRef, Timestamp, Token, WallMicros};
 use annulus_net::wire::status::Status;
 
-use super::{Contents, Expect, Goal, Head, KeyOp, Memory, Promises, Step, Version};
+use super::{Contents, Expect, Goal, Head, KeyOp, Memory, Step, Version};
 use crate::clock::Moment;
 use crate::member::NodeId;
 use crate::message::{KeyResult, WriteResult};
@@ -32,42 +34,15 @@ pub fn positions(mut set: WriteSet) -> impl Iterator<Item = usize> {
     })
 }
 
-/// A write that may join a batch.
-#[derive(Debug)]
-pub struct Candidate<'a> {
-    token: Token,
-    goal: &'a Goal,
-    own: &'a mut Contents,
-}
-
-impl<'a> Candidate<'a> {
-    /// `own` is this replica's latest record, which is durable. Returns `None` unless the write may replace it. A
-    /// condition on a value with a TTL depends on a clock, and is left to a [`KeyOp`].
-    #[inline]
-    pub fn new(token: Token, goal: &'a Goal, own: &'a mut Contents) -> Option<Candidate<'a>> {
-        let head = own.accepted.head.as_ref();
-        let is_blind = matches!(goal, Goal::Write(Expect::Always, _));
-        let may_join = (is_blind || !head.is_some_and(Head::has_ttl))
-            && goal.may_replace(head, &own.memory, WallMicros(0));
-        may_join.then_some(Candidate { token, goal, own })
-    }
-
-    /// Promises a ballot below the durable ceiling on this replica, `me`. Returns what the new record must remember, or
-    /// `None` if the version must be voided.
-    #[inline]
-    pub fn promise(
-        &mut self,
-        promises: &mut Promises,
-        me: NodeId,
-        version: Version,
-    ) -> Option<&Memory> {
-        let is_promised = self.own.accepted.head.as_ref().is_none_or(|it| it.stored.0 < version.0)
-            && self.goal.allows_ballot(version.0)
-            && promises.prepare(self.token, version.0, me).is_ok()
-            && promises.grant(self.token, version.0);
-        self.own.memory.add(self.goal.once(), version);
-        is_promised.then_some(&self.own.memory)
-    }
+/// Whether a batch may replace `own`, this replica's latest record, which is durable. A condition on a value with a TTL
+/// depends on a clock, and is left to a [`KeyOp`].
+#[inline]
+#[must_use]
+pub fn may_batch(goal: &Goal, own: &Contents) -> bool {
+    let head = own.accepted.head.as_ref();
+    let is_blind = matches!(goal, Goal::Write(Expect::Always, _));
+    (is_blind || !head.is_some_and(Head::has_ttl))
+        && goal.may_replace(head, &own.memory, WallMicros(0))
 }
 
 /// One write of a batch.
@@ -79,7 +54,8 @@ pub struct BatchedWrite<P> {
     pub deadline: Instant,
     /// The ballot and dot of its record.
     pub version: Version,
-    /// Those of the record that it replaces; zero if there is none.
+    /// Those of the record that it replaces; zero if there is none. Until the own record is known, those of the newest
+    /// record that another replica has returned.
     pub stored: Version,
     /// The version that clients see of that record.
     pub base: Option<Version>,
@@ -110,6 +86,8 @@ const LOST: Tally = Tally { promised: 0, accepted: 0, lost: WriteSet::MAX };
 #[derive(Debug, Default)]
 struct Votes {
     preparing: WriteSet,
+    /// Their own records are not known yet.
+    reading: WriteSet,
     /// These are in the own log.
     accepting: WriteSet,
     chosen: WriteSet,
@@ -130,7 +108,7 @@ impl Votes {
     }
 
     fn promised(&self) -> WriteSet {
-        self.preparing & self.majority(|it| it.promised & !it.lost)
+        self.preparing & !self.reading & self.majority(|it| it.promised & !it.lost)
     }
 
     fn abandon(&mut self, writes: WriteSet) {
@@ -164,19 +142,46 @@ impl<P> BatchProposer<P> {
         assert_eq!(self.remaining(), 0, "every write of the previous batch has ended");
         self.writes.clear();
         self.proposals.clear();
+        self.votes.reading = 0;
         (self.deadline, self.votes.nodes) = (Instant(u64::MAX), [others[0], others[1], Some(me)]);
         self.votes.tallies = self.votes.nodes.map(|node| node.map_or(LOST, |_| Tally::default()));
         self.promised(me, WriteSet::MAX);
     }
 
-    /// Adds a write whose version is [promised](Candidate::promise) here.
+    /// Adds a write whose ballot this replica has promised, below its durable ceiling. Returns its position.
     #[inline]
-    pub fn push(&mut self, write: Candidate<'_>, version: Version, deadline: Instant, payload: P) {
-        let (token, head, until) = (write.token, write.own.accepted.head.as_ref(), None);
-        let (stored, base) = head.map(|it| (it.stored, Some(it.version))).unwrap_or_default();
-        self.votes.preparing |= 1 << self.writes.len();
+    pub fn push(&mut self, token: Token, version: Version, deadline: Instant, payload: P) -> usize {
+        let (at, (stored, base, until)) = (self.writes.len(), Default::default());
+        self.votes.preparing |= 1 << at;
+        self.votes.reading |= 1 << at;
         self.deadline = self.deadline.min(deadline);
         self.writes.push(BatchedWrite { token, deadline, version, stored, base, until, payload });
+        at
+    }
+
+    /// Takes the record that this replica had when it promised the ballot, and that the batch [may replace](may_batch).
+    /// Returns what the new record must remember, or `None` if the write has failed.
+    #[inline]
+    pub fn take_own<'a>(
+        &mut self,
+        at: usize,
+        goal: &Goal,
+        own: &'a mut Contents,
+    ) -> Option<&'a Memory> {
+        let (write, head) = (&mut self.writes[at], own.accepted.head.as_ref());
+        let (stored, base) = head.map(|it| (it.stored, Some(it.version))).unwrap_or_default();
+        if self.votes.preparing & self.votes.reading & 1 << at == 0
+            || stored < write.stored
+            || stored.0 >= write.version.0
+            || !goal.allows_ballot(write.version.0)
+        {
+            self.withdraw(1 << at);
+            return None;
+        }
+        (write.stored, write.base) = (stored, base);
+        self.votes.reading ^= 1 << at;
+        own.memory.add(goal.once(), write.version);
+        Some(&own.memory)
     }
 
     /// The writes that have not been [taken](Self::take_ended).
@@ -202,14 +207,18 @@ impl<P> BatchProposer<P> {
         ballot: Timestamp,
         result: &KeyResult<'_>,
     ) -> bool {
-        let write = self.writes.get(at).filter(|it| it.version.0 == ballot);
+        let is_reading = at < self.writes.len() && self.votes.reading & 1 << at != 0;
+        let write = self.writes.get_mut(at).filter(|it| it.version.0 == ballot);
         let Some((write, tally)) = write.zip(self.votes.tally(from)) else { return false };
+        if is_reading && let KeyResult::Shown { record: Some(it), .. } = result {
+            write.stored = write.stored.max(it.version());
+        }
         let is_newer = |it: &RecordRef<'_>| it.token != write.token || it.version() > write.stored;
         match result {
             KeyResult::Shown { record: Some(it), .. } if is_newer(it) => {
                 return self.withdraw(1 << at);
             }
-            KeyResult::Shown { .. } => tally.promised |= 1 << at,
+            KeyResult::Shown { .. } | &KeyResult::NOTHING_NEW => tally.promised |= 1 << at,
             KeyResult::Conflict(_) | KeyResult::Refused(_) => {
                 tally.lost |= 1 << at & !tally.accepted
             }

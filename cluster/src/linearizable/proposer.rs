@@ -12,7 +12,7 @@
 //! no rule: to the protocol, a spare is a replica whose ASK is delayed.
 //!
 //! `step.rs` defines input and output, `vote.rs` counts the replies, `evaluate.rs` decides what follows
-//! from them.
+//! from them, and `nothing_new.rs` handles the replies of replicas that have not read the key.
 //!
 //! Invariant: an operation ends once, unless the caller resumes it instead of reporting the end. It ends
 //! as not started only if no ACCEPT with its write was ever sent; if one was sent and overruled, it
@@ -24,6 +24,7 @@
 //! caller keeps the queue, draws versions, reads and appends.
 
 mod evaluate;
+mod nothing_new;
 mod step;
 mod vote;
 
@@ -57,6 +58,8 @@ enum Vote {
     Silent,
     /// It returned this, and has promised the ballot if there is one.
     Replied(AcceptedState),
+    /// The same without its record, which is no newer than the one that this replica is still reading.
+    NothingNew,
     /// It refused the ballot.
     Refused,
     /// It cannot be reached, has no valid data, or does not vote.

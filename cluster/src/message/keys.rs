@@ -27,6 +27,13 @@ pub enum KeyResult<'a> {
     Refused(u16),
 }
 
+impl KeyResult<'_> {
+    /// The ballot is promised if it was not zero, and the replica has no write of the key beyond the proposer's
+    /// [basis](crate::anti_entropy::Basis). It is encoded as a refusal with the status `OK`.
+    #[doc(hidden)]
+    pub const NOTHING_NEW: KeyResult<'static> = KeyResult::Refused(0);
+}
+
 /// Request about a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyRequest<'a> {

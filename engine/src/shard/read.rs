@@ -182,7 +182,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             0
         });
         let incarnation = memory.replicas().incarnation(token);
-        let mut search = Search { incarnation, floor, best: None, position };
+        let mut search = Search { incarnation, floor, best: None, position, must_cache: false };
         let step = search.run(wanted, candidates, &mut Loaded::new(&state.cache));
         // Lost tables are checked in `finish`, which can return an error.
         if matches!(step, Step::Done) && set.layout().lost.is_empty() {
@@ -309,6 +309,13 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
 }
 
 impl<F: File> PendingRead<F> {
+    /// Makes the cache admit the blocks of this read at once, because the key is about to be read again.
+    #[doc(hidden)]
+    #[inline]
+    pub fn keep_in_cache(&mut self) {
+        self.search.must_cache = true;
+    }
+
     /// Reads the missing blocks one by one, and returns the result.
     ///
     /// # Errors
@@ -375,6 +382,7 @@ struct Search {
     best: Option<BestRecord>,
     /// Number of candidate tables already searched.
     position: usize,
+    must_cache: bool,
 }
 
 impl Search {
@@ -461,7 +469,7 @@ impl Search {
         let block = cache.share(block);
         let found = block.find(wanted.token, wanted.namespace, wanted.key);
         cache.offer_row(table.id(), &block, found.as_ref());
-        match is_long {
+        match is_long || self.must_cache {
             // Other reads may have waited for their turn to read the same block.
             true => cache.insert(table.id(), Rc::clone(&block)),
             false => cache.offer(table.id(), &block),

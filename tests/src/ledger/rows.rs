@@ -36,6 +36,7 @@ const FEW_DEPTH_16: Shape = Shape { connections: 12, ..DEPTH_16 };
 const DEPTH_1: Shape = Shape { depth: 1, rounds: 8, ..DEPTH_16 };
 const LONE: Shape = Shape { connections: 1, depth: 1, rounds: 16, ..DEPTH_16 };
 const REDIS_DEPTH_16: Shape = Shape { protocol: Protocol::Redis, ..DEPTH_16 };
+const REDIS_FEW_DEPTH_16: Shape = Shape { protocol: Protocol::Redis, ..FEW_DEPTH_16 };
 
 /// Key sets, by position. The first two are flushed, and the others stay in the memtable.
 const SETS: usize = 6;
@@ -57,6 +58,12 @@ const REQUEST_ROWS: [(&str, Access, usize, Shape); 6] = [
 const REDIS_ROWS: [(&str, Access, usize, Shape); 2] = [
     ("3n-redis-get-memory-d16", Access::Get, 3, REDIS_DEPTH_16),
     ("3n-redis-set-d16", Access::Put, 3, REDIS_DEPTH_16),
+];
+/// The last rows of that cluster. They use the flushed keys that no row has read.
+const DISK_ROWS: [(&str, Access, usize, Shape); 3] = [
+    ("3n-linearizable-put-disk-d16", Access::Put, 1, FEW_DEPTH_16),
+    ("3n-redis-get-disk-d16", Access::Get, 1, REDIS_FEW_DEPTH_16),
+    ("3n-redis-set-disk-d16", Access::Put, 1, REDIS_FEW_DEPTH_16),
 ];
 const REDIS_WARM_UP: [(Access, usize, Shape); 2] =
     [(Access::Get, 2, REDIS_DEPTH_16), (Access::Put, 2, REDIS_DEPTH_16)];
@@ -127,7 +134,7 @@ impl Group {
         };
         let mut rows: Vec<_> = rows.iter().map(|row| format!("{}-{row}", self.name)).collect();
         if matches!(self.work, Work::Requests(nodes, mode) if has_redis_rows(nodes, mode)) {
-            rows.extend(REDIS_ROWS.map(|(name, ..)| name.to_owned()));
+            rows.extend(REDIS_ROWS.into_iter().chain(DISK_ROWS).map(|(name, ..)| name.to_owned()));
         }
         rows
     }
@@ -202,6 +209,9 @@ fn run_requests(nodes: u8, mode: Mode, meter: &Meter) {
     }
     for (_, access, set, shape) in REDIS_ROWS.into_iter().filter(|_| has_redis) {
         run_row(access, &mut unused[set].clone(), shape);
+    }
+    for (_, access, set, shape) in DISK_ROWS.into_iter().filter(|_| has_redis) {
+        run_row(access, &mut sets[set], shape);
     }
 }
 

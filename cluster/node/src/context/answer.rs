@@ -23,6 +23,9 @@ use crate::context::Context;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionKey(pub u64);
 
+/// Takes the place of a connection in the origin of the reads and writes that the queues of Redis changes make.
+pub(crate) const REDIS_QUEUES: ConnectionKey = ConnectionKey(u64::MAX);
+
 /// A request of another node: where its reply goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerRequest {

@@ -181,8 +181,10 @@ pub(crate) enum Reader {
     Coordinator { op: OpId, status: ReplicaStatus, base: VersionVector },
     /// The follower at this position in the batch of the read with this ID.
     Follower { batch: u64, at: usize },
-    /// A proposer that needs no promise.
+    /// A proposer, whose ballot was reserved before the read began.
     Proposer(KeyQuery),
+    /// The write with this ID in a batch of this shard.
+    BatchedWrite(u64),
 }
 
 pub(crate) type Task = Pin<Box<dyn Future<Output = Done>>>;
@@ -216,6 +218,8 @@ pub(crate) struct KeyQuery {
     pub(crate) want: Want,
     /// In a batch, the proposer's own record. A promise with no newer record is left to the reply of the batch.
     pub(crate) stored: Option<(Timestamp, Dot)>,
+    /// The proposer's own read includes all that this replica has, so the key is not read.
+    pub(crate) has_nothing_new: bool,
 }
 
 /// A change that the register has completed and, if it was made, this node has adopted.

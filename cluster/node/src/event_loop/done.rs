@@ -180,10 +180,16 @@ impl Done {
             },
             Done::KeyRead(query, found) => {
                 let found = found.as_ref().map(|it| it.as_ref().map(Record::as_ref));
-                replication.keys.read_done(cx, query, found)
+                replication.keys.read_done(cx, &replication.replica, query, found)
             }
-            Done::Read(Reader::Proposer(query), found) => {
-                replication.keys.read_done(cx, query, found.as_ref().map(|it| it.record()))
+            Done::Read(Reader::Proposer(query), found) => replication.keys.read_done(
+                cx,
+                &replication.replica,
+                query,
+                found.as_ref().map(|it| it.record()),
+            ),
+            Done::Read(Reader::BatchedWrite(id), found) => {
+                replication.keys.batched_write_read(cx, id, found.as_ref().ok())
             }
             Done::Adopted(adopted) => {
                 if let Err(error) = adopted {

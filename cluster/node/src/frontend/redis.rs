@@ -71,7 +71,9 @@ use annulus_net::wire::response::{Failure, ReadInfo};
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId, Responder};
+use crate::context::answer::{
+    Answer, ConnectionKey, Origin, REDIS_QUEUES, RedisOperationId, Responder,
+};
 use crate::context::quotas::Demand;
 use crate::context::reply::Target;
 use crate::context::timing::{Label, TrackingId};
@@ -90,7 +92,7 @@ use crate::frontend::redis::map_readers::RedisMapReaders;
 use crate::frontend::redis::operation::{condition_level, get};
 use crate::frontend::redis::permissions::authorize;
 use crate::frontend::redis::ports::ClusterPorts;
-use crate::frontend::redis::queue::{ChangeQueues, Finished, QUEUES};
+use crate::frontend::redis::queue::{ChangeQueues, Finished};
 use crate::frontend::redis::route::BegunSets;
 use crate::frontend::redis::script::cache::ShardScripts;
 use crate::frontend::redis::session::{OPERATIONS_MAX, RedisSession};
@@ -787,7 +789,7 @@ impl Clients<'_> {
         answer: &Answer<'_>,
     ) {
         let redis = &mut self.connections.redis;
-        if connection == QUEUES {
+        if connection == REDIS_QUEUES {
             return redis.queues.answered(place, answer);
         }
         let mut session = redis.sessions.get_mut(connection);

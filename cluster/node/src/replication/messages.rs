@@ -6,7 +6,7 @@ use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::batch::BatchMessage;
 use annulus_cluster::message::heartbeats::Heartbeats;
-use annulus_cluster::message::{PeerMessage, envelope, sync_failed};
+use annulus_cluster::message::{KeyResult, PeerMessage, envelope, sync_failed};
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::codec::Malformed;
@@ -105,7 +105,7 @@ impl Replication {
                     self.replica.write(cx, from, it.id, it.deadline_us, it.records())
                 }
                 BatchMessage::KeyPrepares(prepares) => {
-                    self.keys.handle_prepares(cx, from, prepares)
+                    self.keys.handle_prepares(cx, &self.replica, sender, prepares)
                 }
                 BatchMessage::KeyPromises(reply) => self.keys.promised(cx, from.node, reply),
                 BatchMessage::KeyAccepts(accepts) => self.keys.handle_accepts(cx, from, accepts),
@@ -170,7 +170,10 @@ impl Replication {
                 self.registers.holder_answered(cx, from.node, message.clone());
             }
             PeerMessage::KeyAsk { id, epoch, ask: query } => {
-                self.keys.handle_request(cx, Some(from), id, epoch, &query);
+                self.keys.handle_request(cx, &self.replica, sender, id, epoch, &query);
+            }
+            PeerMessage::KeySaid { id, ballot, result: KeyResult::NOTHING_NEW } => {
+                self.keys.handle_nothing_new(cx, &self.replica, from.node, id, ballot);
             }
             PeerMessage::KeySaid { id, ballot, ref result } => {
                 self.keys.handle_reply(cx, from.node, id, ballot, result);

@@ -16,8 +16,8 @@ fn batch(count: u64) -> BatchProposer<()> {
     let (mut batch, mut own) = (BatchProposer::default(), Contents::default());
     batch.reset(OWN, [Some(FIRST), Some(SECOND)]);
     for at in 0..count {
-        let write = Candidate::new(Token(at), &BLIND, &mut own).unwrap();
-        batch.push(write, (BALLOT, Dot::default()), Instant(100 + at), ());
+        let at = batch.push(Token(at), (BALLOT, Dot::default()), Instant(100 + at), ());
+        batch.take_own(at, &BLIND, &mut own).unwrap();
     }
     batch
 }
@@ -94,6 +94,6 @@ fn condition_on_a_value_with_a_ttl_needs_an_operation() {
     let head = Head { stored: version, version, is_put: true, expiry_ms: 1, kept_until_ms: 1 };
     own.accepted.head = Some(head);
     let joins = [Expect::Always, Expect::Absent, Expect::Version(version)]
-        .map(|expect| Candidate::new(Token(1), &Goal::Write(expect, None), &mut own).is_some());
+        .map(|expect| may_batch(&Goal::Write(expect, None), &own));
     assert_eq!(joins, [true, false, false]);
 }

@@ -63,8 +63,12 @@ impl KeyOp {
                 return self.end_as(moment.wall, from, agreed, out);
             }
         }
+        if self.has_useless_replies() {
+            return self.settle(out);
+        }
         if matches!(self.phase, Phase::Preparing { hedge_at: Some(_), .. }) {
-            let may_reply = |vote: &Vote| matches!(vote, Vote::Silent | Vote::Replied(_));
+            let may_reply =
+                |vote: &Vote| matches!(vote, Vote::Silent | Vote::NothingNew | Vote::Replied(_));
             if !is_majority && self.have_majority(may_reply) {
                 return;
             }

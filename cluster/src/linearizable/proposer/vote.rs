@@ -85,6 +85,8 @@ impl KeyOp {
             (&voter.vote, &vote),
             (Vote::Silent, Vote::Replied(_) | Vote::Refused | Vote::Accepted)
                 | (Vote::Replied(_), Vote::Refused | Vote::Accepted)
+                | (Vote::Silent, Vote::NothingNew)
+                | (Vote::NothingNew, Vote::Replied(_))
         );
         if is_new {
             voter.vote = vote;

@@ -17,7 +17,7 @@ use crate::consensus::tests::history::{Call, Operation};
 use crate::internal::BatchProposer;
 use crate::linearizable::expiry::ExpiryView;
 use crate::linearizable::{
-    AcceptedState, Ended, Goal, Head, KeyOp, Memory, Promises, Recent, Step, Version,
+    AcceptedState, Contents, Ended, Goal, Head, KeyOp, Memory, Promises, Recent, Step, Version,
 };
 use crate::member::NodeId;
 
@@ -107,8 +107,8 @@ pub(super) struct Message {
     body: Body,
 }
 
-/// A batch of one write, with the writes that its record remembers.
-type Batch = BatchProposer<Memory>;
+/// A batch of one write. It keeps the own record, and whether that is still being read.
+type Batch = BatchProposer<(Contents, bool)>;
 
 struct Op {
     batch: Option<Batch>,

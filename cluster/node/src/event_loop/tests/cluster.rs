@@ -11,6 +11,7 @@ mod late;
 mod linearizable_batches;
 mod linearizable_expiry;
 mod linearizable_failover;
+mod linearizable_one_disk;
 mod linearizable_reads;
 mod linearizable_writes;
 mod moves;

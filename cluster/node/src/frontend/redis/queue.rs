@@ -30,7 +30,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::absence::ABSENCE_LEVEL;
-use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
+use crate::context::answer::{Answer, Origin, REDIS_QUEUES, RedisOperationId};
 use crate::context::idempotency::RedisWriter;
 use crate::context::pause::WAS_PAUSED;
 use crate::context::reply::Target;
@@ -42,9 +42,6 @@ use crate::frontend::redis::operation::{
 use crate::frontend::redis::route::FORWARDED_BYTES_MAX;
 use crate::frontend::redis::turns::{ScriptClient, Waiter};
 use crate::frontend::redis::{script, watch};
-
-/// Takes the place of a connection in the origin of a queue's own operations.
-pub(super) const QUEUES: ConnectionKey = ConnectionKey(u64::MAX);
 
 /// Limits of all queues of a shard: changes, and bytes of their arguments.
 const CHANGES_MAX: usize = 1 << 16;
@@ -306,14 +303,14 @@ impl ChangeQueues {
         &self,
         origin: &Origin,
     ) -> Option<impl Iterator<Item = &Origin> + use<'_>> {
-        let Origin::Redis(QUEUES, place) = origin else { return None };
+        let Origin::Redis(REDIS_QUEUES, place) = origin else { return None };
         let queue = self.queues.get(&(Token(place.slot), NamespaceId(place.part)))?;
         let (InFlight::Read { count, .. } | InFlight::Write { count, .. }) =
             queue.in_flight.as_ref()?;
         Some(queue.changes.iter().take(*count).map(|it| &it.origin))
     }
 
-    /// Takes the answer to an operation whose origin is [`QUEUES`].
+    /// Takes the answer to an operation whose origin is [`REDIS_QUEUES`].
     pub(super) fn answered(&mut self, place: RedisOperationId, answer: &Answer<'_>) {
         let id = (Token(place.slot), NamespaceId(place.part));
         let queue = self.queues.get_mut(&id).expect("a queue stays until its operation has ended");
@@ -710,7 +707,7 @@ impl Queue {
         let mut take = |answer: &Answer<'_>| outcome = Some(Outcome::of(answer, expected));
         let place = RedisOperationId { slot: self.id.0.0, part: self.id.1.0 };
         requests.cx.admission.took();
-        let target = Target::Redis(&mut take, QUEUES, place);
+        let target = Target::Redis(&mut take, REDIS_QUEUES, place);
         let timings = Rc::clone(&requests.cx.timings);
         timings.within_tracked(|| requests.route_via_first_replica(target, deadline, operation));
         outcome

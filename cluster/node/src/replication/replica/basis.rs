@@ -79,4 +79,7 @@ pub(crate) fn has_same<D: Disk, R: Runtime>(
     let partition = token.partition(cx.map.partition_bits());
     found.is_none_or(|dot| tracking.was_announced(basis, node, partition, dot))
         || !cx.services.obeys(SafetyRule::RequireAnnounced)
+        || (!cx.services.obeys(SafetyRule::IgnoreLaterAnnouncements)
+            && found
+                .is_some_and(|dot| tracking.was_announced(tracking.basis(), node, partition, dot)))
 }

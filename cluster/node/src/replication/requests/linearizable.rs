@@ -13,6 +13,7 @@
 //! table.rs         finds operations by ID, and by timeout (timers.rs)
 //! queues.rs        orders the operations of each key
 //! steps.rs         carries out their steps
+//! one_disk.rs      counts the replicas that have not read the key
 //! answer.rs        replies to the client
 //! failover.rs      passes operations on if the own disk breaks
 //! serve.rs         replies to proposers
@@ -32,6 +33,7 @@ mod batches;
 pub(crate) mod begin;
 mod failover;
 pub(crate) mod held;
+mod one_disk;
 mod operation;
 mod queues;
 pub(crate) mod serve;
@@ -66,6 +68,7 @@ use crate::replication::ids::WriteId;
 use crate::replication::replica::voting;
 use crate::replication::requests::linearizable::batches::ReadBatches;
 use crate::replication::requests::linearizable::held::HeldAccepts;
+use crate::replication::requests::linearizable::one_disk::OwnRead;
 use crate::replication::requests::linearizable::operation::{RecordBuffer, Write};
 use crate::replication::requests::linearizable::queues::KeyQueues;
 use crate::replication::requests::linearizable::single::SingleNode;
@@ -118,13 +121,24 @@ struct Begun<'a> {
     needed: usize,
     /// When a request arrived that has waited in a batch without a result. A read then contacts all replicas at once.
     followed_since: Option<Instant>,
+    own_read: Option<&'a OwnRead<'a>>,
 }
 
 impl<'a> Begun<'a> {
     /// Without a value, and for a majority.
     fn new(token: Token, namespace: NamespaceId, key: &'a [u8], goal: Goal) -> Begun<'a> {
         let value = Value::EMPTY;
-        Begun { token, namespace, key, goal, write: None, value, needed: 0, followed_since: None }
+        Begun {
+            token,
+            namespace,
+            key,
+            goal,
+            write: None,
+            value,
+            needed: 0,
+            followed_since: None,
+            own_read: None,
+        }
     }
 }
 
@@ -267,7 +281,7 @@ impl Keys {
         result: &KeyResult<'_>,
     ) {
         let moment = cx.moment();
-        if matches!(result, KeyResult::Shown { .. }) {
+        if matches!(result, KeyResult::Shown { .. } | &KeyResult::NOTHING_NEW) {
             cx.network.peers.replied(moment.now, from, id);
         }
         let Some(slot) = self.operations.find(id) else {
@@ -368,7 +382,8 @@ impl Keys {
         let partition = operation.token.partition(topology.partition_bits());
         operation.machine.resume(cx.moment(), &topology.voters(partition));
         operation.machine.set_expiry(cx.expiry_view());
-        (operation.epoch, operation.has_spares) = (topology.generation(), false);
+        (operation.epoch, operation.has_spares, operation.basis) =
+            (topology.generation(), false, None);
         (operation.has_met_busy, operation.has_met_restart) = (false, false);
         self.operations.renumber(slot);
         self.operations.finish_steps(slot);

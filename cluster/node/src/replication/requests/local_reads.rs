@@ -37,7 +37,7 @@ use crate::context::timing::{Follower, Label, Timings, TrackingId};
 use crate::replication::replica::basis;
 use crate::replication::requests::batching::{BATCH_BYTES_MAX, FOLLOWER_BYTES_MAX};
 
-pub(super) use self::disk::ReadingBatches;
+pub(super) use self::disk::{ReadingBatches, next_disk_check};
 
 /// The followers of one batch. The buffers are reused.
 #[derive(Debug, Default)]
@@ -49,6 +49,8 @@ pub(crate) struct LocalReads {
     /// If the caller sets it, a follower continues whose TTL it leaves to a ballot.
     pub(super) expiry: Option<ExpiryView>,
     pub(crate) namespace: NamespaceId,
+    /// The topology generation.
+    pub(crate) epoch: u32,
     pub(crate) began: Instant,
     /// The request whose stages the followers get. Unless the caller sets it, it is the first follower.
     pub(crate) timed: Option<TrackingId>,
@@ -113,6 +115,7 @@ impl LocalReads {
     pub(crate) fn begin(&mut self, now: Instant, id: u64, epoch: u32, namespace: NamespaceId) {
         assert!(self.message.is_empty(), "the previous batch has ended");
         (self.id, self.namespace, self.began, self.timed) = (id, namespace, now, None);
+        self.epoch = epoch;
         Digests::begin(&mut self.message, id, epoch, namespace);
     }
 

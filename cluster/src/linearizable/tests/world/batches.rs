@@ -6,7 +6,7 @@ use annulus_engine::model::{Instant, Kind, RecordRef, Timestamp, Value};
 use annulus_net::wire::status::Status;
 
 use super::{Batch, Body, Broken, NS, Rec, T, World, id};
-use crate::internal::{BatchProposer, Candidate};
+use crate::internal::{BatchProposer, may_batch};
 use crate::linearizable::{AcceptedState, Contents, Ended, Step};
 use crate::message::{KeyResult, Reason, Want, WriteResult};
 
@@ -35,22 +35,26 @@ impl World {
         }
         let (rec, machine) = (replica.taken(), &replica.ops[&op].machine);
         let (goal, deadline) = (machine.goal(), machine.deadline());
-        let mut own = Contents {
+        let own = Contents {
             accepted: AcceptedState { purged: Timestamp::ZERO, head: rec.map(|it| it.head()) },
             memory: rec.map(|it| self.memory_of(&it)).unwrap_or_default(),
         };
-        let Some(mut write) = Candidate::new(T, &goal, &mut own) else { return false };
+        if !may_batch(&goal, &own) {
+            return false;
+        }
         let version = self.draw_version(at);
         let replica = &mut self.replicas[at];
         // A node begins a batch only if it has raised its ceiling in advance.
         replica.ceiling = replica.ceiling.max(version.0.0);
-        let Some(memory) = write.promise(&mut replica.promises, id(at), version).cloned() else {
+        if replica.promises.prepare(T, version.0, id(at)).is_err()
+            || !replica.promises.grant(T, version.0)
+        {
             replica.out.remove(&version.0);
             return false;
-        };
+        }
         let mut batch = BatchProposer::default();
         batch.reset(id(at), others(at).map(|it| Some(id(it))));
-        batch.push(write, version, deadline, memory);
+        batch.push(T, version, deadline, (own, true));
         let operation = replica.ops.get_mut(&op).unwrap();
         (operation.version, operation.batch) = (Some(version), Some(batch));
         replica.queue.push_back(op);
@@ -101,6 +105,11 @@ impl World {
     ) -> bool {
         let batch = self.replicas[at].ops.get_mut(&op).and_then(|it| it.batch.take());
         let Some(mut batch) = batch else { return false };
+        if self.below(3) > 0 && std::mem::take(&mut batch.writes[0].payload.1) {
+            let mut own = batch.writes[0].payload.0.clone();
+            batch.take_own(0, &self.replicas[at].ops[&op].machine.goal(), &mut own);
+            batch.writes[0].payload.0 = own;
+        }
         event(self, &mut batch);
         if self.below(64) == 0 {
             batch.withdraw(1);
@@ -109,7 +118,8 @@ impl World {
         if self.below(4) > 0 {
             batch.proposable(Instant(self.now));
             batch.propose(|_, write| {
-                let until = self.append(at, op, Step::ProposeOwn, write.payload.clone())?;
+                let until =
+                    self.append(at, op, Step::ProposeOwn, write.payload.0.memory.clone())?;
                 steps.extend(others(at).map(|to| Step::Accept(id(to))));
                 Some(until)
             });

@@ -1,6 +1,7 @@
 //! Shard servers of several nodes, one shard each; envelopes arrive in order, one loop iteration later.
 
 use super::*;
+use crate::lifecycle::SafetyRule;
 
 /// 64 partitions per placement group.
 pub(super) const BITS: u32 = 9;
@@ -15,6 +16,7 @@ pub(super) struct MemoryServices {
     registers: Rc<Mutex<Registers>>,
     pub(super) schema: RefCell<Schema>,
     pub(super) changed: Cell<bool>,
+    pub(super) disabled_rule: Cell<Option<SafetyRule>>,
     /// Client address and number of shards of other nodes.
     pub(super) clients: RefCell<BTreeMap<NodeId, (String, u32)>>,
 }
@@ -48,6 +50,10 @@ impl MemoryServices {
 impl NodeServices for MemoryServices {
     fn begin(&self, command: &str, arguments: &str) -> AdminJob {
         Box::pin(std::future::ready(self.execute(command, arguments)))
+    }
+
+    fn obeys(&self, rule: SafetyRule) -> bool {
+        self.disabled_rule.get() != Some(rule)
     }
 
     fn client_address(&self) -> String {
@@ -299,6 +305,7 @@ impl Cluster {
             registers: Rc::new(Mutex::new(Registers::new(NodeId(id)))),
             schema: RefCell::new(schema.clone()),
             changed: Cell::new(false),
+            disabled_rule: Cell::new(None),
             clients: RefCell::default(),
         });
         let options = ShardServerOptions {

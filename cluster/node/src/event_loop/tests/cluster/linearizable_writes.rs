@@ -10,11 +10,11 @@ use super::linearizable_batches::with_namespace;
 use super::*;
 use crate::health::{Fault as NodeFault, Faults};
 
-const REGISTERS: NamespaceId = NamespaceId(8);
+pub(super) const REGISTERS: NamespaceId = NamespaceId(8);
 const COUNT: usize = 12;
 
 /// A cluster, and keys whose first replica is its first node.
-fn prepared(cluster: Cluster) -> (Cluster, Vec<String>) {
+pub(super) fn prepared(cluster: Cluster) -> (Cluster, Vec<String>) {
     let cluster = with_namespace(cluster);
     let topology = &cluster.nodes[0].server.cx.network.topology;
     let is_first = |key: &String| topology.replicas(token(key).partition(BITS))[0] == NodeId(1);
@@ -22,15 +22,15 @@ fn prepared(cluster: Cluster) -> (Cluster, Vec<String>) {
     (cluster, keys)
 }
 
-fn token(key: &str) -> Token {
+pub(super) fn token(key: &str) -> Token {
     Token::of(REGISTERS, key.as_bytes(), 3)
 }
 
-fn if_absent() -> WriteOptions<'static> {
+pub(super) fn if_absent() -> WriteOptions<'static> {
     WriteOptions { condition: Condition::IfAbsent, ..WriteOptions::default() }
 }
 
-fn begin_puts(
+pub(super) fn begin_puts(
     cluster: &mut Cluster,
     at: u32,
     keys: &[String],
@@ -43,12 +43,12 @@ fn begin_puts(
     begin(cluster, at, puts)
 }
 
-fn statuses(cluster: &mut Cluster, ids: &[u64]) -> Vec<Status> {
+pub(super) fn statuses(cluster: &mut Cluster, ids: &[u64]) -> Vec<Status> {
     ids.iter().map(|id| cluster.wait(1, *id).0).collect()
 }
 
 /// The versions of writes that must succeed.
-fn written(cluster: &mut Cluster, at: u32, ids: &[u64]) -> Vec<Version> {
+pub(super) fn written(cluster: &mut Cluster, at: u32, ids: &[u64]) -> Vec<Version> {
     let version = |id: &u64| {
         let (status, body) = cluster.wait(at, *id);
         assert_eq!(status, Status::OK, "{:?}", response::decode_failure(status, &body));
@@ -57,7 +57,7 @@ fn written(cluster: &mut Cluster, at: u32, ids: &[u64]) -> Vec<Version> {
     ids.iter().map(version).collect()
 }
 
-fn put_all(
+pub(super) fn put_all(
     cluster: &mut Cluster,
     at: u32,
     keys: &[String],
@@ -68,7 +68,7 @@ fn put_all(
 }
 
 /// The versions that clients see of the records of one node.
-fn stored(cluster: &Cluster, node: usize, keys: &[String]) -> Vec<Version> {
+pub(super) fn stored(cluster: &Cluster, node: usize, keys: &[String]) -> Vec<Version> {
     let version = |key: &String| {
         let found =
             cluster.nodes[node - 1].server.shard().get(token(key), REGISTERS, key.as_bytes());
@@ -80,7 +80,7 @@ fn stored(cluster: &Cluster, node: usize, keys: &[String]) -> Vec<Version> {
 }
 
 /// Runs until a batch of proposals is about to reach the second node. Returns the IDs of the proposals.
-fn run_until_proposed(cluster: &mut Cluster) -> Vec<u64> {
+pub(super) fn run_until_proposed(cluster: &mut Cluster) -> Vec<u64> {
     let ids = |(_, bytes): &(PeerShard, Vec<u8>)| match BatchMessage::decode(bytes) {
         Some(Ok(BatchMessage::KeyAccepts(it))) => {
             Some(it.proposals().map(|it| it.unwrap().id).collect())

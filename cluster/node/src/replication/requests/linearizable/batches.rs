@@ -7,7 +7,7 @@
 //!                                                  -> otherwise, or after the hedge delay: an operation
 //! ```
 //! This changes no rule of the protocol: a digest is the reply to an ASK without a ballot, and a follower that becomes an
-//! operation keeps none of its replies.
+//! operation keeps only its own record.
 //!
 //! Invariant: both replicas of a follower vote on its key, and have read a durable record after the follower arrived.
 
@@ -25,8 +25,9 @@ use annulus_engine::shard::{Found, Probe};
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::operation::Get;
 
-use crate::context::answer::Responder;
+use crate::context::answer::{REDIS_QUEUES, Responder};
 use crate::context::{Context, TASKS_MAX};
+use crate::replication::requests::linearizable::one_disk::OwnRead;
 
 use crate::context::reply::Target;
 use crate::replication::replica::{Replica, basis, voting};
@@ -119,6 +120,7 @@ impl ReadBatches {
         let as_of = cx.as_of(&replica.tracking, token.partition(cx.map.partition_bits()));
         let Batch { leader, followers, is_closed } = &mut self.open[at];
         let basis = basis::take(cx, &replica.tracking);
+        let precedes_write = matches!(target, Some(Target::Redis(_, REDIS_QUEUES, _)));
         let mut push = |record: Option<RecordRef<'_>>| {
             if let Some(target) = target.take_if(|_| LocalReads::admits(record.as_ref())) {
                 if followers.len() == 0 {
@@ -130,11 +132,14 @@ impl ReadBatches {
                 self.followers += 1;
             }
         };
-        if let Probe::Pending(read) = cx.store.probe(token, namespace, key, &mut push)
+        if let Probe::Pending(mut read) = cx.store.probe(token, namespace, key, &mut push)
             && basis.is_some()
             && cx.tasks.len() < TASKS_MAX
         {
             push(None);
+            if precedes_write {
+                read.keep_in_cache();
+            }
             followers.read_last(cx, read);
         }
         // A read that has not joined looks its key up again. Closing limits that cost.
@@ -283,10 +288,15 @@ impl Keys {
         &mut self,
         cx: &mut Context<D, R>,
         replica: &Replica,
-        ContinuedRead { origin, batch, read, .. }: ContinuedRead<'_>,
+        ContinuedRead { origin, batch, read, found, .. }: ContinuedRead<'_>,
     ) {
+        // A vote holds only within its topology.
+        let found = found.filter(|_| batch.epoch == cx.network.topology.generation());
+        let own_read = found.and_then(|record| {
+            Some(OwnRead { record, basis: batch.basis?, expiry: batch.expiry?, as_of: read.as_of })
+        });
         let mut begun = Begun::new(read.token, batch.namespace, batch.key(read), Goal::Read);
-        begun.followed_since = Some(batch.began);
+        (begun.followed_since, begun.own_read) = (Some(batch.began), own_read.as_ref());
         self.begin(cx, replica, &begun, read.flags, read.deadline, Some(origin));
     }
 }

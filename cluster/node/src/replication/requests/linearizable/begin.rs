@@ -25,7 +25,7 @@ use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Namespace;
 use crate::metrics::Stage;
 use crate::replication::ids::WriteId;
-use crate::replication::replica::Replica;
+use crate::replication::replica::{Replica, basis};
 use crate::replication::requests::levels::defaults;
 use crate::replication::requests::linearizable::batches::Leader;
 use crate::replication::requests::linearizable::operation::Write;
@@ -97,8 +97,7 @@ impl Keys {
         };
         let (token, (namespace, key)) = (request.token(), request.key());
         debug_assert!(self.operations.len() < OPERATIONS_MAX, "the caller has checked for room");
-        let begun =
-            Begun { token, namespace, key, goal, write, value, needed, followed_since: None };
+        let begun = Begun { write, value, needed, ..Begun::new(token, namespace, key, goal) };
         let mut target = Some(target);
         if let Request::Get(get) = request {
             cx.metrics.borrow_mut().counters.gets += 1;
@@ -106,7 +105,7 @@ impl Keys {
                 self.batches.join(cx, replica, &mut target, deadline, get);
             }
         } else {
-            self.follow_write(cx, &mut target, deadline, &begun, flags);
+            self.follow_write(cx, replica, &mut target, deadline, &begun, flags);
         }
         let Some(target) = target else { return };
         let origin = cx.timings.defer(target, Stage::Replicas, Label::of(request));
@@ -151,13 +150,23 @@ impl Keys {
         self.reads += usize::from(is_read);
         operation.version_only = flags.has(OperationFlags::VERSION_ONLY);
         operation.trace = Trace::wanted(flags, now);
-        operation.as_of = match is_read {
-            true => cx.replica_freshness(&replica.tracking, partition).as_of,
-            false => Timestamp::ZERO,
-        };
+        let mut expiry = cx.expiry_view();
+        match begun.own_read {
+            Some(read) => {
+                (operation.as_of, operation.basis, expiry) =
+                    (read.as_of, Some(read.basis), read.expiry)
+            }
+            None if is_read => {
+                operation.as_of = cx.replica_freshness(&replica.tracking, partition).as_of;
+                // A read that has left its batch without its record must not depend on the own disk.
+                operation.basis =
+                    basis::take(cx, &replica.tracking).filter(|_| begun.followed_since.is_none());
+            }
+            None => (operation.as_of, operation.basis) = (Timestamp::ZERO, None),
+        }
         // So that different nodes wait for different times.
         let seed = id.rotate_left(32) ^ u64::from(own.0);
-        let (mut targets, expiry) = (None, cx.expiry_view());
+        let mut targets = None;
         if topology.other_replicas(partition).is_some() {
             operation.machine.reset(own, &topology.voters(partition), goal, needed, deadline, seed);
         } else {
@@ -193,9 +202,15 @@ impl Keys {
         while let Some(Step::Ask { to, ballot, want }) =
             self.operations[slot].pop_step_if(is_request)
         {
-            self.send_to_replica(cx, slot, to, ballot, want);
+            match begun.own_read {
+                Some(read) if to == own => self.reuse_own_read(cx, slot, read),
+                _ => self.send_to_replica(cx, slot, to, ballot, want),
+            }
         }
-        if let Some(leader) = leader.filter(|_| self.operations[slot].machine.has_own_reply()) {
+        let operation = &self.operations[slot];
+        if let Some(leader) =
+            leader.filter(|_| operation.basis.is_some() || operation.machine.has_own_reply())
+        {
             self.batches.open(cx, leader);
         }
         self.operations.schedule(slot);

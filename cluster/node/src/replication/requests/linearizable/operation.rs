@@ -4,6 +4,7 @@
 //! operation in the slot overwrites when it begins.
 
 use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::Basis;
 use annulus_cluster::coordinator::Moment;
 use annulus_cluster::linearizable::{Contents, Ended, Goal, KeyOp, Memory, Step, Version, value};
 use annulus_engine::Error;
@@ -13,7 +14,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Charge, Purpose};
 
 use crate::context::Context;
-use crate::context::answer::Origin;
+use crate::context::answer::{Origin, REDIS_QUEUES};
 use crate::context::memory::UNCHARGED_VALUE_SIZE;
 use crate::context::trace::{self, Subject, Trace};
 use crate::timeouts::RESUMING_NANOS_MAX;
@@ -97,6 +98,10 @@ pub(super) struct Operation {
     pub(super) epoch: u32,
     /// For a read: every write up to this timestamp was here before anything was read.
     pub(super) as_of: Timestamp,
+    /// `None` if the other replicas must read the key in this round.
+    pub(super) basis: Option<Basis>,
+    /// The shard's count of finished disk reads when the operation last checked for a stall.
+    pub(super) reads_done: u64,
     pub(super) began: Instant,
     pub(super) trace: Option<Box<Trace>>,
     /// The version that was drawn and not used.
@@ -142,6 +147,8 @@ impl Operation {
             has_spares: false,
             epoch: 0,
             as_of: Timestamp::ZERO,
+            basis: None,
+            reads_done: 0,
             began: Instant(0),
             trace: None,
             version: None,
@@ -173,6 +180,11 @@ impl Operation {
     #[inline]
     pub(super) fn key(&self) -> &[u8] {
         &self.request[..self.key_size]
+    }
+
+    /// Whether it is the read of a Redis change, whose write reads the key again.
+    pub(super) fn precedes_write(&self) -> bool {
+        self.write.is_none() && matches!(self.origin, Some(Origin::Redis(REDIS_QUEUES, _)))
     }
 
     /// Passes an event to the state machine. Outside of its own steps, the operation must be scheduled afterwards.

@@ -33,8 +33,11 @@ use crate::context::links::Lane;
 use crate::context::reply::failure_of;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, Network, TASKS_MAX, TaskOwner};
+use crate::lifecycle::SafetyRule;
 use crate::metadata::namespaces::Mode;
 use crate::replication::replica::voting::{self, NoVote, is_synced, must_sync};
+use crate::replication::replica::{Replica, basis};
+use crate::replication::requests::admit_peer::Sender;
 use crate::replication::requests::linearizable::Keys;
 use crate::replication::requests::linearizable::held::{Accept, HeldAccept};
 
@@ -65,18 +68,65 @@ fn may_promise(record: &RecordRef<'_>, until: Timestamp) -> bool {
     until.wall().0.saturating_sub(record.timestamp.wall().0) <= CLOCK_OFFSET_MAX_US
 }
 
+/// Another proposer's request.
+#[inline]
+fn query_of<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    replica: &Replica,
+    sender: Sender,
+    id: u64,
+    epoch: u32,
+    &KeyRequest { ballot, token, namespace, key, want }: &KeyRequest<'_>,
+) -> KeyQuery {
+    let has_nothing_new = want == Want::Digest
+        && basis::has_nothing_new(cx, &replica.tracking, sender, token, namespace, key);
+    KeyQuery {
+        from: Some(sender.from),
+        id,
+        epoch,
+        ballot,
+        token,
+        want,
+        stored: None,
+        has_nothing_new,
+    }
+}
+
 impl Keys {
-    /// A proposer's request; `from` is `None` for this shard's own operation `id`.
+    /// Another proposer's request.
     pub(in crate::replication) fn handle_request<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        from: Option<PeerShard>,
+        replica: &Replica,
+        sender: Sender,
+        id: u64,
+        epoch: u32,
+        request: &KeyRequest<'_>,
+    ) {
+        let query = query_of(cx, replica, sender, id, epoch, request);
+        let served = self.serve(cx, query, request);
+        self.finish_query(cx, &query, served);
+    }
+
+    /// The request of this shard's own operation `id`.
+    pub(super) fn handle_own_request<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
         id: u64,
         epoch: u32,
         request: &KeyRequest<'_>,
     ) {
         let KeyRequest { ballot, token, want, .. } = *request;
-        let query = KeyQuery { from, id, epoch, ballot, token, want, stored: None };
+        let query = KeyQuery {
+            from: None,
+            id,
+            epoch,
+            ballot,
+            token,
+            want,
+            stored: None,
+            has_nothing_new: false,
+        };
         let served = self.serve(cx, query, request);
         self.finish_query(cx, &query, served);
     }
@@ -85,7 +135,8 @@ impl Keys {
     pub(in crate::replication) fn handle_prepares<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        from: PeerShard,
+        replica: &Replica,
+        sender @ Sender { from, .. }: Sender,
         prepares: &KeyPrepares<'_>,
     ) {
         let mut reply = KeyPromises { id: prepares.id, promised: 0 };
@@ -94,9 +145,10 @@ impl Keys {
                 cx.count_peer_refusal(from);
                 break;
             };
-            let KeyRequest { ballot, token, want, .. } = request;
-            let (from, epoch, stored) = (Some(from), prepares.epoch, Some(stored));
-            let query = KeyQuery { from, id, epoch, ballot, token, want, stored };
+            let query = KeyQuery {
+                stored: Some(stored),
+                ..query_of(cx, replica, sender, id, prepares.epoch, &request)
+            };
             match self.serve(cx, query, &request) {
                 Ok(FollowUp::ReplyInBatch) => reply.promised |= 1 << at,
                 served => self.finish_query(cx, &query, served),
@@ -124,12 +176,20 @@ impl Keys {
     fn read_key<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        query: KeyQuery,
+        mut query: KeyQuery,
         request: &KeyRequest<'_>,
         ceiling: Option<Lsn>,
     ) -> Served {
         let KeyRequest { ballot, token, namespace, key, .. } = *request;
-        let is_settled = ballot == Timestamp::ZERO || !cx.store.is_settling(token);
+        let is_settled = ballot == Timestamp::ZERO
+            || !cx.store.is_settling(token)
+            || !cx.services.obeys(SafetyRule::AwaitLogged);
+        query.has_nothing_new &= is_settled;
+        // No memtable contains the key, so a crash takes back none of its records.
+        if query.has_nothing_new && ceiling.is_none() {
+            let moment = cx.moment();
+            return self.show(&mut cx.network, moment, &query, None);
+        }
         let mut pending = None;
         if ceiling.is_none() && is_settled && is_synced(cx) {
             let moment = cx.moment();
@@ -138,8 +198,8 @@ impl Keys {
             });
             match probe {
                 Probe::Done(served) => return served,
-                // A promise must also cover the writes that are logged during the disk read.
-                Probe::Pending(read) => pending = (ballot == Timestamp::ZERO).then_some(read),
+                // From now on, a record is merged only if it is chosen, or if it ends the promise.
+                Probe::Pending(read) => pending = Some(read),
             }
         }
         if cx.tasks.len() >= TASKS_MAX {
@@ -147,21 +207,28 @@ impl Keys {
         }
         // The reply of a batch does not wait for the disk.
         let query = KeyQuery { stored: None, ..query };
-        if let Some(read) = pending {
+        if query.from.is_some() && ballot > Timestamp::ZERO {
+            self.held.promise_waits(token, ballot);
+        }
+        if let Some(mut read) = pending {
+            let own = self.operations.find(query.id).filter(|_| query.from.is_none());
+            if own.is_some_and(|slot| self.operations[slot].precedes_write()) {
+                read.keep_in_cache();
+            }
             cx.tasks.read(&cx.store, read, Reader::Proposer(query));
             return Ok(FollowUp::None);
         }
         let (shard, owner) =
             (cx.store.clone(), query.from.map_or(TaskOwner::Client, |_| TaskOwner::Peer));
-        if query.from.is_some() && ballot > Timestamp::ZERO {
-            self.held.promise_waits(token, ballot);
-        }
         let (key, must_sync) = (key.to_vec(), must_sync(cx));
         cx.spawn_for(owner, async move {
             let found = async {
                 if let Some(ceiling) = ceiling {
                     shard.wait_durable(ceiling).await?;
                     debug_assert!(shard.durable() >= ceiling, "a promise needs a durable ceiling");
+                }
+                if query.has_nothing_new {
+                    return Ok(None);
                 }
                 let found = shard.get_taken(token, namespace, &key).await?;
                 if must_sync {
@@ -178,6 +245,7 @@ impl Keys {
     pub(crate) fn read_done<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
+        replica: &Replica,
         query: KeyQuery,
         found: Result<Option<RecordRef<'_>>, &Error>,
     ) {
@@ -194,6 +262,9 @@ impl Keys {
             }
         };
         self.finish_query(cx, &query, served);
+        if let Some(slot) = self.operations.find(id).filter(|_| from.is_none()) {
+            self.count_nothing_new(cx, replica, slot);
+        }
         for HeldAccept { accept: held, record, is_void } in self.held.release(token, ballot) {
             if is_void {
                 refuse_ballot(cx, held.request);
@@ -243,7 +314,10 @@ impl Keys {
             Want::Full => record,
             Want::Digest => record.map(|it| value::header_only(&it, &mut header)),
         };
-        let result = KeyResult::Shown { purged, want, record };
+        let result = match query.has_nothing_new {
+            true => KeyResult::NOTHING_NEW,
+            false => KeyResult::Shown { purged, want, record },
+        };
         network.post(from, Lane::Foreground, &PeerMessage::KeySaid { id, ballot, result });
         Ok(FollowUp::None)
     }

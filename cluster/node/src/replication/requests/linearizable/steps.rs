@@ -23,7 +23,7 @@ use crate::context::links::Lane;
 use crate::context::trace::Subject;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::replication::forward::Forwards;
-use crate::replication::replica::Replica;
+use crate::replication::replica::{Replica, basis};
 use crate::replication::requests::linearizable::{Begun, Keys, Repair, Resend, Slot};
 use crate::timeouts::{KEY_REPAIR_NANOS, PROMISED_US};
 
@@ -92,6 +92,7 @@ impl Keys {
             self.single.note_cluster(cx.wall.as_millis());
         }
         while let Some(slot) = self.operations.pop_expired(moment.now) {
+            self.await_busy_disk(cx, slot);
             self.operations.drive(slot, |machine, out| machine.handle_timeout(moment, out));
         }
         while let Some(Resend { id, to, ballot, .. }) =
@@ -112,7 +113,7 @@ impl Keys {
         worked |= self.start_key_repairs(cx, replica);
         while let Some(slot) = self.operations.pop_ready() {
             worked = true;
-            self.run_steps(cx, forwards, slot, clients);
+            self.run_steps(cx, replica, forwards, slot, clients);
         }
         debug_assert!(
             self.operations.len() > 0
@@ -157,6 +158,7 @@ impl Keys {
     fn run_steps<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
+        replica: &Replica,
         forwards: &mut Forwards,
         slot: Slot,
         clients: &mut impl Responder,
@@ -165,7 +167,7 @@ impl Keys {
             match step {
                 Step::Ask { to, ballot, want } => self.send_to_replica(cx, slot, to, ballot, want),
                 Step::Line => self.join_queue(cx.moment(), slot),
-                Step::Ballot => self.draw_version(cx, slot),
+                Step::Ballot => self.draw_version(cx, replica, slot),
                 Step::Void => self.void_version(cx, slot),
                 Step::ProposeOwn => self.propose_record(cx, slot, None),
                 Step::ProposeSame(of) => self.propose_record(cx, slot, Some(of)),
@@ -198,9 +200,8 @@ impl Keys {
             // The reply of the own replica changes the operation while the key is borrowed, but does not read the key.
             let bytes = std::mem::take(&mut operation.request);
             let key = &bytes[..operation.key_size];
-            self.handle_request(
+            self.handle_own_request(
                 cx,
-                None,
                 id,
                 epoch,
                 &KeyRequest { ballot, token, namespace, key, want },
@@ -216,13 +217,18 @@ impl Keys {
                 let request = KeyRequest { ballot, token, namespace, key: operation.key(), want };
                 let message = PeerMessage::KeyAsk { id, epoch, ask: request };
                 cx.network.peers.note_round(cx.now, to.node);
-                cx.network.post(to, Lane::Foreground, &message);
+                cx.network.outbox.post_read(to, operation.basis, |out| message.encode(out));
             }
             None => operation.replica_failed(cx.moment(), to),
         }
     }
 
-    fn draw_version<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, slot: Slot) {
+    fn draw_version<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        replica: &Replica,
+        slot: Slot,
+    ) {
         self.void_version(cx, slot);
         // The reply to a proposal names no ballot, so a late one must not find the next round.
         if self.operations[slot].proposed_ballot().is_some() {
@@ -236,6 +242,7 @@ impl Keys {
             let timeout = Moment { now: operation.machine.deadline(), wall };
             return operation.drive(|machine, out| machine.handle_timeout(timeout, out));
         }
+        operation.basis = basis::take(cx, &replica.tracking);
         let drawn = cx.store.reserve_version(operation.token, wall).and_then(|version| {
             operation.version = Some(version);
             Ok((version, cx.store.ceiling_above(version.0, wall)?))

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! first write (leader)   -> an operation
-//! later ones (followers) -> read here, ballot drawn and promised here, record built
+//! later ones (followers) -> ballot drawn and promised here; record built when the own one is read, perhaps from disk
 //! end of the iteration   -> KeyPrepares -> KeyPromises -> the own log, KeyAccepts -> WriteDone -> reply
 //!                                       -> anything else that decides: an operation, with a new ballot
 //! ```
@@ -16,29 +16,34 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::anti_entropy::PeerShard;
-use annulus_cluster::internal::{BatchProposer, BatchedWrite, Candidate, WriteSet, positions};
-use annulus_cluster::linearizable::{Expect, Goal, value};
+use annulus_cluster::anti_entropy::{Basis, PeerShard};
+use annulus_cluster::internal::{BatchProposer, BatchedWrite, WriteSet, may_batch, positions};
+use annulus_cluster::linearizable::{Contents, Expect, Goal, value};
 use annulus_cluster::message::batch::{KeyPromises, REQUESTS_MAX};
 use annulus_cluster::message::{KeyResult, PeerMessage, WriteResult};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::Probe;
+use annulus_engine::shard::{Found, Probe};
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::status::Status;
 
 use crate::context::answer::Origin;
+use crate::context::done::Reader;
 use crate::context::links::Lane;
 use crate::context::reply::Target;
 use crate::context::timing::{Follower, Label};
-use crate::context::{Context, Network};
-use crate::replication::replica::voting;
+use crate::context::{Context, Network, TASKS_MAX};
+use crate::metrics::Stage;
+use crate::replication::replica::{Replica, basis, voting};
 use crate::replication::requests::batching::{
     BATCH_BYTES_MAX, BATCH_LEVEL, FOLLOWER_BYTES_MAX, OPEN_MAX, Spares,
 };
 use crate::replication::requests::linearizable::operation::Write;
 use crate::replication::requests::linearizable::{Begun, Keys, Resend, Slot};
+
+/// Bytes of the header of a value that remembers only its own idempotency key.
+const HEADER_WITH_ID_SIZE: usize = 17;
 
 #[derive(Debug)]
 struct FollowingWrite {
@@ -50,8 +55,9 @@ struct FollowingWrite {
     write: Write,
     kind: Kind,
     expiry_ms: u64,
-    /// In the batch's `bytes`. The header of the stored value lies between the two.
+    /// In the batch's `bytes`. The stored value begins at `header`, and ends with the client's value.
     key: Range<usize>,
+    header: usize,
     value: Range<usize>,
 }
 
@@ -61,8 +67,8 @@ fn record<'a>(
     route: &Route,
     bytes: &'a [u8],
 ) -> RecordRef<'a> {
-    let FollowingWrite { kind, expiry_ms, ref key, ref value, .. } = write.payload;
-    let (key, value) = (&bytes[key.clone()], Value::Whole(&bytes[key.end..value.end]));
+    let FollowingWrite { kind, expiry_ms, ref key, header, ref value, .. } = write.payload;
+    let (key, value) = (&bytes[key.clone()], Value::Whole(&bytes[header..value.end]));
     let (token, namespace, (timestamp, dot)) = (write.token, route.namespace, write.version);
     RecordRef { token, namespace, incarnation: 0, kind, dot, timestamp, expiry_ms, key, value }
 }
@@ -80,11 +86,32 @@ struct Route {
 struct Batch {
     proposer: BatchProposer<FollowingWrite>,
     route: Route,
+    /// From before the reads of all own records.
+    basis: Option<Basis>,
     began: Instant,
     bytes: Vec<u8>,
 }
 
 impl Batch {
+    /// Builds the record of a write on the own record. `header` is scratch space.
+    #[inline]
+    fn build(&mut self, at: usize, own: &mut Contents, header: &mut Vec<u8>) {
+        let goal = self.proposer.writes[at].payload.goal;
+        let Some(memory) = self.proposer.take_own(at, &goal, own) else { return };
+        let BatchedWrite { version, payload, .. } = &mut self.proposer.writes[at];
+        let empty = payload.write.is_put.then_some(&[][..]);
+        (payload.kind, payload.expiry_ms) =
+            value::store_into(empty, payload.write.expiry_ms, *version, memory, header);
+        if header.len() > payload.value.start - payload.key.end {
+            let start = self.bytes.len() + header.len();
+            self.bytes.resize(start, 0);
+            self.bytes.extend_from_within(payload.value.clone());
+            payload.value = start..self.bytes.len();
+        }
+        payload.header = payload.value.start - header.len();
+        self.bytes[payload.header..payload.value.start].copy_from_slice(header);
+    }
+
     /// Of the writes that have not left, only the first is timed. The others get its stages.
     fn timed(&self, writes: WriteSet) -> Option<&Origin> {
         Some(&self.proposer.writes[positions(writes).next()?].payload.follower.as_ref()?.origin)
@@ -292,11 +319,35 @@ impl Keys {
         }
     }
 
+    /// The own record of a write was read from disk, or `None` if that has failed.
+    pub(crate) fn batched_write_read<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        id: u64,
+        found: Option<&Found>,
+    ) {
+        let WriteBatches { open, sent, buffer, due, .. } = &mut self.write_batches;
+        let mut all = open.iter_mut().chain(sent.iter_mut().rev());
+        let Some((at, batch)) = all.find_map(|it| Some((it.proposer.position(id)?, it))) else {
+            return;
+        };
+        *due = Some(cx.now);
+        cx.timings.waited(batch.timed(batch.proposer.remaining()), Stage::Disk);
+        let is_valid =
+            found.is_some_and(|it| self.contents.read(Timestamp::ZERO, it.record().as_ref()));
+        if is_valid && may_batch(&batch.proposer.writes[at].payload.goal, &self.contents) {
+            batch.build(at, &mut self.contents, buffer);
+        } else {
+            batch.proposer.withdraw(1 << at);
+        }
+    }
+
     /// Adds a write to a batch and takes its target, unless the write needs an operation of its own.
     #[inline]
     pub(super) fn follow_write<D: Disk, R: Runtime>(
         &mut self,
-        cx: &Context<D, R>,
+        cx: &mut Context<D, R>,
+        replica: &Replica,
         target: &mut Option<Target<'_, '_>>,
         deadline: Instant,
         begun: &Begun<'_>,
@@ -322,42 +373,60 @@ impl Keys {
         }
         let (write, index) = (begun.write?, self.write_batches.find_open(cx, token, namespace)?);
         let read = |it: Option<RecordRef<'_>>| self.contents.read(Timestamp::ZERO, it.as_ref());
-        if cx.store.is_settling(token)
-            || !matches!(cx.store.probe(token, namespace, key, read), Probe::Done(true))
-        {
+        if cx.store.is_settling(token) {
             return None;
         }
-        let mut candidate = Candidate::new(token, goal, &mut self.contents)?;
-        let version = cx.store.reserve_version(token, cx.wall).ok()?;
-        let own = cx.network.topology.own();
-        let memory = match cx.store.ceiling_above(version.0, cx.wall) {
-            Ok(None) => candidate.promise(&mut self.promises.borrow_mut(), own, version),
-            Ok(Some(_)) | Err(_) => None,
+        let pending = match cx.store.probe(token, namespace, key, read) {
+            Probe::Done(true) if may_batch(goal, &self.contents) => None,
+            Probe::Pending(read) if cx.tasks.len() < TASKS_MAX => Some(read),
+            Probe::Done(_) | Probe::Pending(_) => return None,
         };
-        let Some(memory) = memory else {
+        let version = cx.store.reserve_version(token, cx.wall).ok()?;
+        let mut promises = self.promises.borrow_mut();
+        if !matches!(cx.store.ceiling_above(version.0, cx.wall), Ok(None))
+            || promises.prepare(token, version.0, cx.network.topology.own()).is_err()
+            || !promises.grant(token, version.0)
+        {
             cx.store.void_reserved(token, version);
             // The next write would probably fail too, and each void costs a log record.
             self.write_batches.is_closed = true;
             return None;
-        };
-
+        }
         let WriteBatches { open, buffer, followers, .. } = &mut self.write_batches;
-        let Batch { proposer, bytes, .. } = &mut open[index];
+        let Batch { proposer, bytes, basis, .. } = &mut open[index];
         let target = target.take().expect("the write has not begun");
         let mut follower = cx.timings.defer_follower(target, || label(write, namespace, key));
         if proposer.writes.is_empty() {
+            proposer.id = self.operations.skip_ids(2 * REQUESTS_MAX as u64);
+            *basis = basis::take(cx, &replica.tracking);
             cx.timings.track_like(None, &mut follower, label(write, namespace, key));
         }
-        let empty = write.is_put.then_some(&[][..]);
-        let (kind, expiry_ms) = value::store_into(empty, write.expiry_ms, version, memory, buffer);
         bytes.extend_from_slice(key);
         let key = bytes.len() - key.len()..bytes.len();
-        bytes.extend_from_slice(buffer);
+        // The usual header fits before the value.
+        let room = if matches!(goal, Goal::Write(_, Some(_))) {
+            HEADER_WITH_ID_SIZE
+        } else {
+            value::PLAIN_HEADER.len()
+        };
+        bytes.resize(key.end + room, 0);
         begun.value.copy_to(bytes);
-        let value = key.end + buffer.len()..bytes.len();
+        let value = key.end + room..bytes.len();
         let (place, follower, goal) = (self.queues.hold(token), Some(follower), *goal);
-        let payload = FollowingWrite { follower, place, goal, write, kind, expiry_ms, key, value };
-        proposer.push(candidate, version, deadline, payload);
+        let (kind, expiry_ms, header) = (Kind::Delete, 0, value.start);
+        let payload =
+            FollowingWrite { follower, place, goal, write, kind, expiry_ms, key, header, value };
+        let at = proposer.push(token, version, deadline, payload);
+        match pending {
+            None => open[index].build(at, &mut self.contents, buffer),
+            Some(mut read) => {
+                // If the condition is false, an operation reads the key again.
+                if !matches!(goal, Goal::Write(Expect::Always, _)) {
+                    read.keep_in_cache();
+                }
+                cx.tasks.read(&cx.store, read, Reader::BatchedWrite(proposer.id + at as u64));
+            }
+        }
         *followers += 1;
         Some(())
     }

@@ -158,7 +158,7 @@ impl<B: AsMut<LocalReads>> ReadingBatches<B> {
         let LocalReads { id, began, reads, .. } = batch.as_mut();
         let Some(deadline) = reads.iter().map(|it| it.deadline).min() else { return Some(batch) };
         let (id, until) = (*id, began.after_nanos(deadline.nanos_since(*began) / 2));
-        let (check_at, reads_done) = (next_check(cx).min(until), cx.tasks.reads_done);
+        let (check_at, reads_done) = (next_disk_check(cx).min(until), cx.tasks.reads_done);
         self.batches.push_back(Reading {
             id,
             batch,
@@ -192,7 +192,8 @@ impl<B: AsMut<LocalReads>> ReadingBatches<B> {
             let mut is_stalled = false;
             if it.check_at <= cx.now {
                 is_stalled = it.reads_done == cx.tasks.reads_done || it.until <= cx.now;
-                (it.check_at, it.reads_done) = (next_check(cx).min(it.until), cx.tasks.reads_done);
+                (it.check_at, it.reads_done) =
+                    (next_disk_check(cx).min(it.until), cx.tasks.reads_done);
             }
             if std::mem::take(&mut it.has_new_records) || is_stalled {
                 cx.timings.followers_waited(it.batch.as_mut().timed, Stage::Disk);
@@ -208,7 +209,8 @@ impl<B: AsMut<LocalReads>> ReadingBatches<B> {
     }
 }
 
-fn next_check<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Instant {
+/// When a read that waits only for the own disk next checks whether that has stalled.
+pub(crate) fn next_disk_check<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Instant {
     let usual_nanos = cx.health().hedge_delay(cx.network.topology.own());
     cx.now.after_nanos((2 * usual_nanos.max(HEDGE_NANOS_MIN)).min(HEDGE_NANOS_MAX))
 }

@@ -4,6 +4,7 @@
 //! promise still holds here. Both other replicas are sent a proposal at once, because a replica accepts it only if it has
 //! promised the ballot.
 
+use annulus_cluster::anti_entropy::Basis;
 use annulus_cluster::internal::{BatchedWrite, WriteSet, positions};
 use annulus_cluster::linearizable::{Goal, Step};
 use annulus_cluster::message::batch::{KeyAccepts, KeyPrepares, KeyProposal};
@@ -17,7 +18,6 @@ use super::{Batch, FollowingWrite, Route, WriteBatches, record};
 use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Responder};
-use crate::context::links::Lane;
 use crate::context::timing::TrackingId;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::replication::replica::Replica;
@@ -26,9 +26,14 @@ use crate::replication::requests::linearizable::steps::{append_proposal, reserve
 use crate::replication::requests::linearizable::{Begun, Keys};
 
 impl Batch {
-    fn post<D: Disk, R: Runtime>(&self, cx: &mut Context<D, R>, message: &[u8]) {
+    fn post<D: Disk, R: Runtime>(
+        &self,
+        cx: &mut Context<D, R>,
+        basis: Option<Basis>,
+        message: &[u8],
+    ) {
         for peer in self.route.peers.into_iter().flatten() {
-            cx.network.outbox.post_bytes(peer, Lane::Foreground, message);
+            cx.network.outbox.post_read(peer, basis, |out| out.extend_from_slice(message));
         }
     }
 
@@ -76,19 +81,19 @@ impl Keys {
 
     fn request_promises<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         let WriteBatches { open, sent, spares, buffer, .. } = &mut self.write_batches;
-        for mut batch in open.drain(..) {
+        open.sort_unstable_by_key(|batch| batch.proposer.id);
+        for batch in open.drain(..) {
             if batch.proposer.writes.is_empty() {
                 spares.give_back(batch);
                 continue;
             }
-            batch.proposer.id = self.operations.skip_ids(2 * batch.proposer.writes.len() as u64);
             buffer.clear();
             KeyPrepares::begin(buffer, batch.proposer.id, batch.route.epoch, batch.route.namespace);
             for BatchedWrite { token, version, stored, payload, .. } in &batch.proposer.writes {
                 let key = &batch.bytes[payload.key.clone()];
                 KeyPrepares::push(buffer, *token, key, version.0, *stored);
             }
-            batch.post(cx, buffer);
+            batch.post(cx, batch.basis, buffer);
             sent.push_back(batch);
         }
     }
@@ -150,7 +155,7 @@ impl Keys {
             Some(until)
         });
         let Some(applied) = last else { return };
-        batch.post(cx, buffer);
+        batch.post(cx, None, buffer);
         let (origin, trace) = (Some(WriteOrigin::Proposal(id)), false);
         cx.writes.push(Waiting { applied, deadline, not_before, sample, namespace, origin, trace });
     }

@@ -295,8 +295,15 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
 
     /// Records a failed read of a table. Returns the error unless the search may skip the table.
     #[cold]
-    fn skip_unreadable(&self, table: TableId, error: Error, damage: Damage) -> Result<()> {
-        if self.state.tables.current().layout().is_voided(table, &error) {
+    fn skip_unreadable(
+        &self,
+        set: &TableSet<D::File>,
+        table: TableId,
+        error: Error,
+        damage: Damage,
+    ) -> Result<()> {
+        // If the block was voided after the search began, the search has missed the rebuilt records.
+        if set.layout().is_voided(table, &error) {
             return Ok(());
         }
         self.note_damage(&error);
@@ -355,7 +362,7 @@ impl<F: File> PendingRead<F> {
                 }
             };
             if let Err(error) = read {
-                shard.skip_unreadable(table, error, damage)?;
+                shard.skip_unreadable(&set, table, error, damage)?;
                 search.position += 1;
             }
             *step = search.run(wanted, set.candidates(wanted.token), &mut loaded);

@@ -372,8 +372,8 @@ impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
         let deletes: Vec<Record> =
             ours.values().filter_map(|it| self.without_obsolete(it)).collect();
         let delete = async |record: &RecordRef<'_>, mode| {
-            let is_plain = mode == Mode::Siblings && record.kind != Kind::Siblings;
-            merge(record, if is_plain { Mode::Lww } else { mode }).await
+            // A tombstone has the version of the value that it replaces, so a register would ignore it.
+            merge(record, if record.kind == Kind::Siblings { mode } else { Mode::Lww }).await
         };
         merged += self.apply(deletes.iter().map(Record::as_ref), delete).await?;
         let next = self.next.filter(|(token, ..)| *token <= range.last);

@@ -360,6 +360,22 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             && !(self.schema.is_initial() && self.network.peers.linked().next().is_none())
     }
 
+    /// The failure of a request whose key this replica cannot read. A retry avoids the damage if there are other replicas.
+    #[cold]
+    pub(crate) fn own_read_failure<'a>(
+        &self,
+        token: Token,
+        error: &annulus_engine::Error,
+        message: &'a str,
+    ) -> Failure<'a> {
+        let failure = reply::failure_of(error, message);
+        let replicas = self.network.topology.replicas(token.partition(self.map.partition_bits()));
+        match failure.status {
+            Status::CORRUPT if replicas.len() > 1 => Failure::new(Status::UNAVAILABLE, message),
+            _ => failure,
+        }
+    }
+
     /// The deadline of another node's request that has this much time left.
     pub(crate) fn deadline_in(&self, micros: u32) -> Instant {
         self.now.after_nanos(u64::from(micros) * 1000)

@@ -14,9 +14,7 @@ use annulus_net::wire::response::ReadInfo;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, PeerRequest, Responder};
 use crate::context::done::{Done, Reader};
-use crate::context::reply::{
-    client_message, context_of, failure_of, with_read_answer, with_record_of,
-};
+use crate::context::reply::{client_message, context_of, with_read_answer, with_record_of};
 use crate::context::wait_queue::WaitReason;
 use crate::context::{Context, sizes};
 use crate::frontend::clients::Clients;
@@ -75,7 +73,8 @@ impl Done {
                     Err(error) => {
                         tracing::error!(%error, "a read failed");
                         let message = client_message(&error);
-                        let answer = Answer::Failure(failure_of(&error, &message));
+                        let answer =
+                            Answer::Failure(cx.own_read_failure(key.token, &error, &message));
                         return clients.answer(cx, origin, &answer);
                     }
                 };

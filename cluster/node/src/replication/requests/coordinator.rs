@@ -452,7 +452,10 @@ impl Replication {
                     && others.is_empty()
                     && replicas.contains(&own)
                     && set.is_none();
-                if alone && get.max_staleness_ms == 0 && !cx.lacks_data_of(partition, get.namespace)
+                if alone
+                    && get.max_staleness_ms == 0
+                    && !cx.lacks_data_of(partition, get.namespace)
+                    && !(replicas.len() > 1 && cx.store.is_unknown(get.token))
                 {
                     cx.get(target, deadline, get, self.as_of(cx, get.token));
                     return Ok(());

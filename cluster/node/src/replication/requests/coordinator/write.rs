@@ -21,7 +21,7 @@ use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::{Done, OwnWrite};
 use crate::context::local::{Appended, OwnedMutation, record_of};
-use crate::context::reply::{Target, WriteError, context_after_write, sign};
+use crate::context::reply::{Target, WriteError, client_message, context_after_write, sign};
 use crate::context::timing::Label;
 use crate::context::trace::{Step, Subject, Trace};
 use crate::context::wait_queue::Blocked;
@@ -329,6 +329,11 @@ impl Operations {
             }
             Ok(Outcome::ConditionFalse(version)) => {
                 clients.answer(cx, origin, &Answer::condition_false(version));
+            }
+            Err(WriteError::NotStarted(error @ annulus_engine::Error::Corrupt { .. })) => {
+                let message = client_message(&error);
+                let failure = cx.own_read_failure(own.token, &error, &message);
+                clients.answer(cx, origin, &Answer::Failure(failure));
             }
             Err(error) => error.with_answer(|answer| clients.answer(cx, origin, answer)),
         }

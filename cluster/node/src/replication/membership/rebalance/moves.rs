@@ -264,6 +264,7 @@ impl Moves {
             let since = cx.network.fence.written_since(partition).unwrap_or(topology.generation());
             if replica.tracking.has_all_of(partition, &old, since, &view)
                 && !succession::may_revert(cx, &replica.tracking, partition)
+                && !is_damaged(&cx.store, partition.range(topology.partition_bits()))
             {
                 self.caught_up.insert(partition, cx.store.visible());
             }

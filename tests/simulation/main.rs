@@ -20,6 +20,7 @@ mod items;
 mod log_crash;
 mod moves;
 mod planted_bugs;
+mod rebuilds;
 mod redis;
 mod regressions;
 mod repair;

@@ -1,0 +1,109 @@
+//! Rebuilds after which a replica has seen a write, but does not find its record. Other replicas report "nothing new" for
+//! such a key, so a quorum does not hide the mistake.
+
+use std::path::PathBuf;
+
+use annulus_engine::model::NamespaceId;
+use annulus_engine::sim::{Fault, Op, Rule};
+use annulus_net::wire::fields::Level;
+use annulus_tests::calls::{PlannedCall, Verb};
+use annulus_tests::cluster::{ClusterOptions, LWW, REGISTERS, SimCluster};
+
+use crate::regressions::{SECOND, options, put, start, wait, write};
+
+const MS: u64 = SECOND / 1000;
+
+fn start_uncached(namespace: NamespaceId) -> SimCluster {
+    start(&ClusterOptions { has_cache: false, ..options(1, 3, namespace) })
+}
+
+/// Flushes all nodes, and returns the new table of node 0.
+fn flush(cluster: &mut SimCluster) -> PathBuf {
+    cluster.drive(3 * SECOND);
+    let old = cluster.disk(0, 0).files();
+    cluster.flush_all();
+    cluster.drive(3 * SECOND);
+    let mut new = cluster.disk(0, 0).files().into_iter().filter(|it| !old.contains(it));
+    new.find(|it| it.0.extension().is_some_and(|it| it == "sst")).expect("a table").0
+}
+
+fn call(cluster: &mut SimCluster, namespace: NamespaceId, verb: Verb, level: Level) {
+    cluster.begin_calls(0, vec![PlannedCall { verb, level, deadline_ms: 5_000, ..put(namespace) }]);
+}
+
+fn is_rebuilt(cluster: &SimCluster) -> bool {
+    cluster.numbers(0, 0).metrics.counters.ranges_refilled > 0
+        && cluster.shard(0, 0).unknown_ranges().is_empty()
+}
+
+fn violations(cluster: &mut SimCluster) -> Vec<String> {
+    wait(cluster, "the calls end", SimCluster::are_clients_idle);
+    cluster.violations().iter().map(ToString::to_string).collect()
+}
+
+#[test]
+fn read_of_a_damaged_block_is_not_absent_if_it_outlasts_the_rebuild() {
+    let mut cluster = start_uncached(LWW);
+    write(&mut cluster, 0, 0..8, put(LWW));
+    let table = flush(&mut cluster);
+    cluster.disk(0, 0).flip_bit(&table, 400);
+    cluster.inject_disk_fault(0, 0, Rule::nth(Op::Read, 1, Fault::Delay(2 * SECOND)).on(".sst"));
+    call(&mut cluster, LWW, Verb::Get, Level::All);
+    cluster.drive(50 * MS);
+    cluster.begin_calls(0, vec![PlannedCall { key: 7, verb: Verb::Get, ..put(LWW) }]);
+    wait(&mut cluster, "the block is rebuilt", is_rebuilt);
+    assert!(!cluster.are_clients_idle());
+    let found = violations(&mut cluster);
+    assert!(found.is_empty(), "{found:#?}");
+}
+
+/// The other replicas have purged the tombstone, and node 0 still has the value in an older table.
+#[test]
+fn deleted_key_stays_deleted_if_the_last_tombstone_is_damaged() {
+    for namespace in [LWW, REGISTERS] {
+        let mut cluster = start_uncached(namespace);
+        write(&mut cluster, 0, 0..40, put(namespace));
+        let older = flush(&mut cluster);
+        // This keeps node 0 from compacting.
+        let rule = Rule::nth(Op::Read, 1, Fault::NoDescriptor).on(&older.to_string_lossy());
+        cluster.inject_disk_fault(0, 0, rule.forever());
+        write(&mut cluster, 0, 0..1, PlannedCall { verb: Verb::Delete, ..put(namespace) });
+        let table = flush(&mut cluster);
+        // A linearizable delete is kept for two minutes, with its idempotency key.
+        cluster.drive(if namespace == REGISTERS { 130 * SECOND } else { 0 });
+        for _ in 0..3 {
+            for node in [1, 2] {
+                cluster.flush(node, 0);
+                cluster.shard(node, 0).request_compaction(None, cluster.now());
+            }
+            cluster.drive(2 * SECOND);
+        }
+        cluster.disk(0, 0).flip_bit(&table, 200);
+        cluster.heal_disk(0, 0);
+        cluster.start_repair(0, true);
+        wait(&mut cluster, "the block is rebuilt", is_rebuilt);
+        call(&mut cluster, namespace, Verb::Get, Level::Default);
+        let found = violations(&mut cluster);
+        assert!(found.is_empty(), "{found:#?}");
+    }
+}
+
+/// Node 2 misses a write, and node 1 is cut off between its acknowledgement and its next announcement.
+#[test]
+fn acknowledged_write_survives_a_rebuild_while_its_other_replica_is_cut_off() {
+    let mut cluster = start_uncached(LWW);
+    cluster.kill(2);
+    cluster.drive(SECOND);
+    write(&mut cluster, 0, 0..1, put(LWW));
+    cluster.network().partition(&[1].into(), 3);
+    let table = flush(&mut cluster);
+    cluster.disk(0, 0).flip_bit(&table, 200);
+    cluster.start(2);
+    cluster.drive(8 * SECOND);
+    let now = cluster.now();
+    cluster.network().heal(now);
+    cluster.drive(8 * SECOND);
+    call(&mut cluster, LWW, Verb::Get, Level::All);
+    let found = violations(&mut cluster);
+    assert!(found.is_empty(), "{found:#?}");
+}

@@ -7,7 +7,7 @@
 //! active memtable contains none.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use super::notify::Notify;
@@ -15,7 +15,7 @@ use super::progress::Changed;
 use super::touched::Touched;
 use crate::log::{Control, Lsn, ReplayItem};
 use crate::memtable::{Memtable, RecentSlots};
-use crate::model::{Dot, NamespaceId, RecordRef, Timestamp, Token};
+use crate::model::{Dot, NamespaceId, PartitionId, RecordRef, Timestamp, Token};
 use crate::replicas::{Replicas, SealedReplicas, is_shown};
 
 /// A full memtable that waits to be flushed.
@@ -38,8 +38,8 @@ pub(crate) struct Memory {
     last: Lsn,
     /// Last record of the newest sealed memtable.
     sealed_last: Lsn,
-    /// Last control record that has changed a partition.
-    pub(crate) control_last: Lsn,
+    /// The last control record of each partition, until it is flushed. `None` stands for all partitions.
+    controls: BTreeMap<Option<PartitionId>, Lsn>,
     replicas: Replicas,
     budget_bytes: usize,
     /// Changes when memtables are sealed or removed, so that a scan detects that records may have
@@ -71,7 +71,7 @@ impl Memory {
             touched,
             last: Lsn::default(),
             sealed_last: Lsn::default(),
-            control_last: Lsn::default(),
+            controls: BTreeMap::new(),
             replicas,
             budget_bytes,
             epoch: 0,
@@ -101,7 +101,7 @@ impl Memory {
                 }
             }
             ReplayItem::Control(control) if is_shown(item) => {
-                (self.last, self.control_last) = (lsn, lsn);
+                self.last = lsn;
                 self.show_control(control);
             }
             ReplayItem::Control(_) => {}
@@ -113,6 +113,9 @@ impl Memory {
         if let Control::Seen { partition, .. } | Control::DropPartition { partition, .. } = control
         {
             self.changed_partitions.note(*partition);
+            self.controls.insert(Some(*partition), self.last);
+        } else {
+            self.controls.insert(None, self.last);
         }
         if *control == Control::Split {
             self.changed_partitions.split();
@@ -167,6 +170,11 @@ impl Memory {
         &self.replicas
     }
 
+    /// Whether a control record that is not flushed may have changed the partition.
+    pub(crate) fn has_control(&self, partition: PartitionId) -> bool {
+        self.controls.contains_key(&Some(partition)) || self.controls.contains_key(&None)
+    }
+
     /// Partitions that changed and were not yet taken.
     pub(crate) fn changed_partitions(&mut self) -> &mut Changed {
         &mut self.changed_partitions
@@ -194,6 +202,7 @@ impl Memory {
         let oldest =
             self.sealed.pop_front().expect("a flush ends with the memtable that it began with");
         self.sealed_bytes -= oldest.memtable.bytes();
+        self.controls.retain(|_, lsn| *lsn > oldest.last);
         self.sealed_max = self
             .sealed
             .iter()

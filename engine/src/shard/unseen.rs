@@ -37,7 +37,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let lacks = |own: &SeenSet| theirs.lacks(own).unwrap_or(Timestamp::MAX);
         // The first write after a quiet period has a low bound, so the writes since the last flush are better left out.
         // That is wrong after a control record: it may add the dots of records that went straight to tables.
-        if memory.control_last <= layout.released
+        if !memory.has_control(partition)
             && memory.replicas().bits() == bits
             && let Some(flushed) = layout.replicas.get(&partition)
         {

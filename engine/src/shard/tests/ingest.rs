@@ -295,6 +295,7 @@ fn unseen_floor_covers_flushed_and_ingested_records() {
     merge(&all[..10]);
     world.run(shard.flush()).unwrap();
     assert!(may_be_new(9, 9) && !may_be_new(9, 10));
+    shard.adopt_seen(PartitionId(3), &seen_of(&all)).unwrap();
     merge(&all[10..20]);
     assert_eq!(shard.unseen_floor(PARTITION, &seen_of(&all[..10])), Timestamp::MAX);
     fetch(&world, &shard, &all[20..]).unwrap();

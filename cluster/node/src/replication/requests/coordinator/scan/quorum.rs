@@ -196,7 +196,11 @@ fn forward_or_fail<D: Disk, R: Runtime>(
     };
     if let Err(origin) = forwarded {
         let message = client_message(error);
-        clients.answer(cx, origin, &Answer::Failure(failure_of(error, &message)));
+        let failure = match may_forward {
+            true => cx.own_read_failure(request.range.first, error, &message),
+            false => failure_of(error, &message),
+        };
+        clients.answer(cx, origin, &Answer::Failure(failure));
     }
 }
 

@@ -84,12 +84,20 @@ impl Tracking {
         })
     }
 
-    /// All writes that these nodes have announced, if each has done so since it replied to this boot epoch.
+    /// All writes that these nodes have announced, if each has done so since it replied to this boot epoch, and
+    /// with a clock above `after`.
     #[must_use]
-    pub fn seen_by(&self, nodes: &[NodeId], partition: PartitionId) -> Option<SeenSet> {
+    pub fn seen_by(
+        &self,
+        nodes: &[NodeId],
+        partition: PartitionId,
+        after: Timestamp,
+    ) -> Option<SeenSet> {
         let mut seen = SeenSet::new();
         for node in nodes {
-            let peer = self.peer(*node, partition).filter(|peer| peer.has_answered())?;
+            let peer = self
+                .peer(*node, partition)
+                .filter(|peer| peer.has_answered() && peer.clock > after)?;
             if let Some(entry) = peer.entries.get(&partition) {
                 seen.union(&entry.seen);
             }

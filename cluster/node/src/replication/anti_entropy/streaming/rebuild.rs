@@ -72,11 +72,21 @@ pub(crate) struct Rebuild {
     attempts: usize,
     /// The ranges that were unreadable when the shard opened, until all are rebuilt.
     lost: Option<Vec<TokenRange>>,
+    /// The unreadable ranges at the last check, and the clock when one was last added.
+    known: Vec<TokenRange>,
+    found_at: Timestamp,
 }
 
 impl Rebuild {
     pub(in crate::replication) fn new(now: Instant) -> Rebuild {
-        Rebuild { filling: None, next_check: now, attempts: 0, lost: None }
+        Rebuild {
+            filling: None,
+            next_check: now,
+            attempts: 0,
+            lost: None,
+            known: Vec::new(),
+            found_at: Timestamp::ZERO,
+        }
     }
 
     /// Holds a purge floor back while its partition is being rebuilt.
@@ -110,6 +120,13 @@ impl Rebuild {
         }
         self.next_check = now.after_nanos(DAMAGE_CHECK_NANOS);
         let unknown = cx.store.unknown_ranges();
+        let is_known = |new: &TokenRange| {
+            self.known.iter().any(|it| it.contains(new.first) && it.contains(new.last))
+        };
+        if self.lost.is_some() && !unknown.iter().all(is_known) {
+            self.found_at = cx.store.clock_last();
+        }
+        self.known.clone_from(&unknown);
         let lost = self.lost.get_or_insert_with(|| unknown.clone());
         match unknown.is_empty() {
             true => (*lost, cx.watched.serving.lacks_rebuild_source) = (Vec::new(), false),
@@ -158,7 +175,7 @@ impl Rebuild {
         }
         let helper = helpers[(attempt % parts.len() + attempt / parts.len()) % helpers.len()];
         let helper = cx.network.peer_shard(helper, partition).expect("helpers are connected");
-        let elsewhere = seen_elsewhere(cx, tracking, partition).map(Rc::new);
+        let elsewhere = seen_elsewhere(cx, tracking, partition, self.found_at).map(Rc::new);
         // No helper will ever have the writes that this replica shared only with a force-removed one.
         let has_removed =
             topology.replicas(partition).iter().any(|it| is_replaced(&cx.schema, *it));
@@ -318,12 +335,13 @@ impl Rebuild {
     }
 }
 
-/// The writes of the other replicas, once all have replied. A damaged replica, including this one, cannot pass on what only
-/// it has, so waiting for that could last for ever.
+/// The writes of the other replicas, once all have announced them after the damage was found. A damaged replica, including
+/// this one, cannot pass on what only it has, so waiting for that could last for ever.
 fn seen_elsewhere<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     tracking: &Tracking,
     partition: PartitionId,
+    found_at: Timestamp,
 ) -> Option<SeenSet> {
     let topology = &cx.network.topology;
     let token = partition.range(topology.partition_bits()).first;
@@ -333,7 +351,7 @@ fn seen_elsewhere<D: Disk, R: Runtime>(
         *node != topology.own() && !is_replaced(&cx.schema, *node) && !is_damaged
     };
     let others: Vec<NodeId> = topology.holders(partition).into_iter().filter(counts).collect();
-    tracking.seen_by(&others, partition)
+    tracking.seen_by(&others, partition, found_at)
 }
 
 type Key = (Token, NamespaceId, Vec<u8>);

@@ -128,6 +128,8 @@ struct Reading<B> {
     /// The disk has stalled if the shard's count of finished reads is still `reads_done` at this time.
     check_at: Instant,
     reads_done: u64,
+    /// With this count, later reads have long overtaken those of the batch.
+    overtaken_at: u64,
     /// Leaves half of the time for other replicas.
     until: Instant,
 }
@@ -165,6 +167,7 @@ impl<B: AsMut<LocalReads>> ReadingBatches<B> {
             has_new_records: false,
             check_at,
             reads_done,
+            overtaken_at: reads_done + 8 * cx.tasks.len() as u64,
             until,
         });
         self.due = Some(self.due.map_or(check_at, |due| due.min(check_at)));
@@ -191,7 +194,8 @@ impl<B: AsMut<LocalReads>> ReadingBatches<B> {
         while let Some(it) = self.batches.get_mut(at) {
             let mut is_stalled = false;
             if it.check_at <= cx.now {
-                is_stalled = it.reads_done == cx.tasks.reads_done || it.until <= cx.now;
+                is_stalled = !(it.reads_done + 1..it.overtaken_at).contains(&cx.tasks.reads_done)
+                    || it.until <= cx.now;
                 (it.check_at, it.reads_done) =
                     (next_disk_check(cx).min(it.until), cx.tasks.reads_done);
             }

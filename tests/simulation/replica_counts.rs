@@ -1,6 +1,7 @@
 //! The number of replicas changes while nodes are down or behind, in simulated clusters.
 
 use annulus_engine::options::Durability;
+use annulus_engine::sim::{Fault, Op, Rule};
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_node::commands::{Command, NsChange};
 use annulus_node::metadata::namespaces::{self, Settings};
@@ -127,4 +128,35 @@ fn guarantees_fail_if_remaining_replicas_are_read_too_early() {
         scenario.options.rules.new_owners_ready = variant == Variant::Correct;
         scenario.run()
     });
+}
+
+#[test]
+fn last_replica_is_rebuilt_before_the_others_are_dropped() {
+    use crate::regressions::{KEYS, check, put, start, write};
+    let options = ClusterOptions {
+        replicas_begin: 3,
+        quorums_intersect: true,
+        ..crate::regressions::options(1, 3, LWW)
+    };
+    let mut cluster = start(&options);
+    write(&mut cluster, 0, 0..KEYS, put(LWW));
+    cluster.flush_all();
+    cluster.drive(3 * SECOND);
+    cluster.kill(2);
+    for (path, size) in cluster.disk(2, 0).files() {
+        if path.extension().is_some_and(|it| it == "sst") {
+            cluster.disk(2, 0).truncate(&path, size / 100);
+        }
+    }
+    // The rebuild is slow, because its helpers cannot read their tables at first.
+    let unreadable = Rule::nth(Op::Read, 1, Fault::Eio).on(".sst").forever();
+    (0..2).for_each(|node| cluster.inject_disk_fault(node, 0, unreadable.clone()));
+    cluster.start(2);
+    let settings = Settings { n: Some(1), ..Settings::default() };
+    let set = Command::NsSet(NsChange { name: "default,siblings".into(), settings });
+    cluster.change_members(set.name(), set.arguments());
+    cluster.resume_clients();
+    cluster.drive(30 * SECOND);
+    assert!(cluster.map().is_some_and(|map| !map.is_settled()), "the move waits for the rebuild");
+    check(&mut cluster, options);
 }

@@ -49,10 +49,10 @@ fn write_to_tables(cluster: &mut SimCluster, node: u32, namespace: NamespaceId) 
     cluster.drive(3 * SECOND);
 }
 
-/// Reads all keys at once through node 0. Returns how many reads have succeeded.
-fn read_all(cluster: &mut SimCluster, namespace: NamespaceId) -> usize {
+/// Reads this many keys at once through node 0. Returns how many reads have succeeded.
+fn read(cluster: &mut SimCluster, namespace: NamespaceId, keys: u32) -> usize {
     let before = events(cluster, namespace).len();
-    for key in 0..KEYS {
+    for key in 0..keys {
         let get =
             PlannedCall { key, verb: Verb::Get, flags: OperationFlags::STRICT, ..put(namespace) };
         cluster.begin_calls(0, vec![get]);
@@ -71,7 +71,7 @@ fn quorum_read_uses_one_disk_even_after_a_node_has_crashed() {
                 (0..nodes).map(|node| it.shard(node, 0).stats().counters.blocks_read).sum::<u64>()
             };
             let before = blocks(&cluster);
-            assert_eq!(read_all(&mut cluster, namespace), KEYS as usize);
+            assert_eq!(read(&mut cluster, namespace, KEYS), KEYS as usize);
             assert_eq!(
                 blocks(&cluster) - before,
                 u64::from(KEYS),
@@ -90,12 +90,21 @@ fn batched_reads_use_other_replicas_if_the_own_disk_stalls_or_fails() {
         for namespace in [LWW, REGISTERS] {
             let mut cluster = start(&uncached(namespace));
             write_to_tables(&mut cluster, 1, namespace);
+            // The nodes learn their usual latencies.
+            let get = |key| PlannedCall { key: key % KEYS, verb: Verb::Get, ..put(namespace) };
+            cluster.begin_calls(0, (0..300).map(get).collect());
+            wait(&mut cluster, "the reads end", SimCluster::are_clients_idle);
             // The leader's read succeeds.
             cluster.inject_disk_fault(0, 0, Rule::nth(Op::Read, 2, fault).on(".sst").forever());
-            let began = cluster.now();
-            assert_eq!(read_all(&mut cluster, namespace), KEYS as usize, "{fault:?} {namespace:?}");
-            let nanos = cluster.now().nanos_since(began);
-            assert!(nanos < 30 * MS, "{fault:?} {namespace:?}: {nanos} ns");
+
+            // The shard has memory for this many replies of unknown size.
+            assert_eq!(read(&mut cluster, namespace, 5), 5, "{fault:?} {namespace:?}");
+            let reads = events(&cluster, namespace).iter().filter(|it| it.reading().is_some());
+            let times: Vec<u64> = reads.map(|it| it.returned - it.invoked).collect();
+            assert!(
+                times.iter().all(|nanos| *nanos < 30 * MS),
+                "{fault:?} {namespace:?}: {times:?}"
+            );
             check(&mut cluster, uncached(namespace));
         }
     }
@@ -124,7 +133,7 @@ fn reads_are_stale_if_a_damaged_replica_reports_nothing_new() {
         cluster.start(1);
 
         cluster.drive(2 * SECOND);
-        read_all(&mut cluster, LWW);
+        read(&mut cluster, LWW, KEYS);
         cluster.violations().first().map_or(Ok(()), |it| Err(it.to_string()))
     });
 }

@@ -15,7 +15,9 @@ use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::Basis;
 use annulus_cluster::coordinator::digest;
 use annulus_engine::model::items::Direction;
-use annulus_engine::model::{Dot, Instant, Kind, NamespaceId, RecordRef, Token, TokenRange, Value};
+use annulus_engine::model::{
+    Dot, Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, TokenRange, Value,
+};
 use annulus_net::server_connection::Charge;
 use annulus_net::wire::fields::{Level, Version};
 use annulus_net::wire::response::{Page, PageMark, PageRef, ReadReply};
@@ -306,6 +308,23 @@ pub(crate) struct Comparison {
     end: Option<Position>,
     /// Keys that must be read again only because a replica has omitted them.
     pub(crate) unconfirmed: usize,
+}
+
+impl Comparison {
+    /// Makes the reply read the linearizable keys whose delete some replica lacks, unless it may have purged the delete.
+    /// Such a delete may never be chosen, and a replica outside the quorum may still have the value.
+    pub(crate) fn doubt_partial_deletes(
+        &mut self,
+        page: &LocalPage,
+        purge_floor: impl Fn(Token) -> Timestamp,
+    ) {
+        let local = page.keys.iter().map(|it| &it.0).zip(&mut self.local);
+        for ((token, _), copies) in local.chain(&mut self.remote) {
+            if copies.is_deleted_everywhere && copies.equal < self.replica_count {
+                copies.is_deleted_everywhere = copies.newest.timestamp <= purge_floor(*token);
+            }
+        }
+    }
 }
 
 /// A key of the reply.

@@ -144,7 +144,7 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
             };
             let (tracking, sent) =
                 (&replication.replica.tracking, request.basis.and_then(|it| it.basis));
-            let compared =
+            let mut compared =
                 local.compare(&others, request.scan().direction(), |peer, token, dot| {
                     !cx.services.obeys(SafetyRule::ConfirmOmitted)
                         || sent.is_some_and(|sent| {
@@ -154,6 +154,11 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
             if compared.unconfirmed > READS_AT_ONCE.max(local.key_count() / KEYS_PER_READ) {
                 request.basis.iter_mut().for_each(|it| it.basis = None);
                 return request_versions(replication, cx, request, local, quorum, local_nanos);
+            }
+            if cx.namespace(request.namespace).is_ok_and(|it| it.mode == Mode::Linearizable) {
+                let bits = cx.map.partition_bits();
+                compared
+                    .doubt_partial_deletes(&local, |it| tracking.purge_floor(it.partition(bits)));
             }
             let page = QuorumPage::new(&request, local, compared, page_of(cx, &request.scan()));
             let until = cx.now.after_nanos(request.deadline.nanos_since(cx.now) / 2);

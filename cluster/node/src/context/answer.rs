@@ -34,6 +34,19 @@ pub(crate) struct PeerRequest {
     pub(crate) id: u64,
 }
 
+/// The sender of an envelope.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sender {
+    pub(crate) from: PeerShard,
+    pub(crate) boot_epoch: u64,
+    /// How often it has split its partitions.
+    pub(crate) splits: u32,
+    /// The version of the basis with which it has read the same keys itself.
+    pub(crate) basis: Option<u128>,
+    /// Whether its message may wait in `early.rs`.
+    pub(crate) may_wait: bool,
+}
+
 /// Where an answer goes.
 #[derive(Debug)]
 pub enum Origin {

@@ -12,7 +12,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::wire::codec::Malformed;
 
 use crate::context::Context;
-use crate::context::answer::{PeerRequest, Responder};
+use crate::context::answer::{PeerRequest, Responder, Sender};
 use crate::context::links::Lane;
 use crate::context::peers::PeerEvent;
 use crate::context::view::View;
@@ -23,7 +23,7 @@ use crate::replication::membership::settings::end_fork;
 use crate::replication::membership::settings::follow_address;
 use crate::replication::membership::truncation::note_announcement;
 use crate::replication::replica::KeyRead;
-use crate::replication::requests::admit_peer::{Incoming, PeerVerdict, Sender};
+use crate::replication::requests::admit_peer::{Incoming, PeerVerdict};
 use crate::replication::requests::early::EarlyRequest;
 use crate::replication::requests::linearizable::held::Accept;
 

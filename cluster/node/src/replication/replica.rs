@@ -30,7 +30,7 @@ use annulus_net::server_connection::{Charge, Purpose};
 use annulus_net::wire::codec::Malformed;
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::{Origin, PeerRequest};
+use crate::context::answer::{Origin, PeerRequest, Sender};
 use crate::context::done::{Done, Reader};
 use crate::context::links::Lane;
 use crate::context::memory::UNCHARGED_VALUE_SIZE;
@@ -40,7 +40,6 @@ use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX, TaskOwner};
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
 use crate::replication::replica::hints::{Hints, QuotaFull};
-use crate::replication::requests::admit_peer::Sender;
 
 /// Partitions counted in one step, between requests.
 const COUNTED_AT_ONCE: usize = 64;

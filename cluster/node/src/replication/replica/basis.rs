@@ -6,14 +6,15 @@
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{Basis, Tracking};
 use annulus_engine::disk::Disk;
+use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::seen::SeenSet;
-use annulus_engine::model::{Dot, NamespaceId, PartitionId, Token};
+use annulus_engine::model::{Dot, Kind, NamespaceId, PartitionId, RecordRef, Token};
 use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
+use crate::context::answer::Sender;
 use crate::context::view::View;
 use crate::lifecycle::SafetyRule;
-use crate::replication::requests::admit_peer::Sender;
 
 /// The format version from which on a read may carry a basis.
 pub(crate) const BASIS_LEVEL: u16 = 5;
@@ -82,4 +83,13 @@ pub(crate) fn has_same<D: Disk, R: Runtime>(
         || (!cx.services.obeys(SafetyRule::IgnoreLaterAnnouncements)
             && found
                 .is_some_and(|dot| tracking.was_announced(tracking.basis(), node, partition, dot)))
+}
+
+/// Whether a replica with this set has merged every write in the record.
+pub(crate) fn has_merged(seen: &SeenSet, record: &RecordRef<'_>) -> bool {
+    if record.kind != Kind::Siblings {
+        return seen.contains(record.dot);
+    }
+    KeyState::of_record(record)
+        .is_ok_and(|state| state.siblings().iter().all(|sibling| seen.contains(sibling.dot)))
 }

@@ -14,25 +14,12 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::answer::Origin;
+use crate::context::answer::{Origin, Sender};
 use crate::context::links::Lane;
 use crate::context::peers::PeerEvent;
 use crate::replication::Replication;
 use crate::replication::requests::coordinator::MISROUTED_READ;
 use crate::timeouts::EARLY_NANOS_MAX;
-
-/// The sender of an envelope.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Sender {
-    pub(crate) from: PeerShard,
-    pub(crate) boot_epoch: u64,
-    /// How often it has split its partitions.
-    pub(crate) splits: u32,
-    /// The version of the basis with which it has read the same keys itself.
-    pub(crate) basis: Option<u128>,
-    /// Whether its message may wait in `early.rs`.
-    pub(crate) may_wait: bool,
-}
 
 /// The contents of an envelope.
 #[derive(Clone, Copy)]

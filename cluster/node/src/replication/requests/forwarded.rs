@@ -16,7 +16,7 @@ use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::answer::{Answer, Origin, PeerRequest, Responder};
+use crate::context::answer::{Answer, Origin, PeerRequest, Responder, Sender};
 use crate::context::mesh::REDIS_CHANGE;
 use crate::context::reply::Target;
 use crate::context::serving::RequestKind;
@@ -26,7 +26,7 @@ use crate::replication::forward::timed::{
     CLOCK_REPORT, ClockReport, ForwardedWrite, TIMED, Timing, is_write,
 };
 use crate::replication::requests::admit::DataRequest;
-use crate::replication::requests::admit_peer::{Sender, wait_nanos};
+use crate::replication::requests::admit_peer::wait_nanos;
 use crate::replication::requests::coordinator::scan::start_scan;
 use crate::replication::requests::gate::is_connecting;
 

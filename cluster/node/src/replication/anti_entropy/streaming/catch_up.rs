@@ -24,9 +24,8 @@ use annulus_cluster::anti_entropy::{PeerShard, Tracking};
 use annulus_cluster::message::{PeerMessage, RecordPage, sync_failed};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::seen::SeenSet;
-use annulus_engine::model::{Kind, NamespaceId, PartitionId, RecordRef, Token, TokenRange};
+use annulus_engine::model::{NamespaceId, PartitionId, RecordRef, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Ingest, MergedIn, ScanRequest};
 
@@ -38,6 +37,7 @@ use crate::metadata::namespaces::Mode;
 use crate::replication::anti_entropy::streaming::page::ReceivedPage;
 use crate::replication::anti_entropy::streaming::session::{LatePageAction, Session, page_message};
 use crate::replication::anti_entropy::streaming::throttle::Throttle;
+use crate::replication::replica::basis::has_merged;
 use crate::replication::replica::{outgoing, with_header};
 
 /// The format version from which on a helper reports a page that it cannot read.
@@ -112,15 +112,6 @@ pub(crate) struct CatchUp {
     /// Partitions whose last session has failed and lost its ingested records. The next sessions use the log, which
     /// keeps their progress.
     interrupted: BTreeSet<PartitionId>,
-}
-
-/// Whether a replica with this set has merged every write in the record.
-pub(in crate::replication) fn has(seen: &SeenSet, record: &RecordRef<'_>) -> bool {
-    if record.kind != Kind::Siblings {
-        return seen.contains(record.dot);
-    }
-    KeyState::of_record(record)
-        .is_ok_and(|state| state.siblings().iter().all(|sibling| seen.contains(sibling.dot)))
 }
 
 impl CatchUp {
@@ -361,7 +352,7 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
                     last_namespace = record.namespace;
                     if record.timestamp > floor
                         && schema.get(record.namespace).is_some()
-                        && !has(&needy, record)
+                        && !has_merged(&needy, record)
                     {
                         // The present state: the key may have been written since the request, and is then
                         // stored without the version vector of that time.

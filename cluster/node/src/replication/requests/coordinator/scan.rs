@@ -24,7 +24,7 @@ use annulus_net::wire::status::Status;
 use self::listing::Unseen;
 use self::local::PageFormat;
 use self::replicas::PageReplicas;
-use crate::context::answer::Origin;
+use crate::context::answer::{Origin, Sender};
 use crate::context::done::Done;
 use crate::context::memory::{reserve, try_reserve};
 use crate::context::mesh::overloaded;
@@ -38,7 +38,6 @@ use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
 use crate::replication::Replication;
 use crate::replication::requests::admit::{self, DataRequest};
-use crate::replication::requests::admit_peer::Sender;
 
 pub(crate) fn route_scan<D: Disk, R: Runtime>(
     replication: &mut Replication,

@@ -27,7 +27,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Probe};
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::{Origin, PeerRequest};
+use crate::context::answer::{Origin, PeerRequest, Sender};
 use crate::context::done::{Done, KeyQuery, Reader};
 use crate::context::links::Lane;
 use crate::context::reply::failure_of;
@@ -37,7 +37,6 @@ use crate::lifecycle::SafetyRule;
 use crate::metadata::namespaces::Mode;
 use crate::replication::replica::voting::{self, NoVote, is_synced, must_sync};
 use crate::replication::replica::{Replica, basis};
-use crate::replication::requests::admit_peer::Sender;
 use crate::replication::requests::linearizable::Keys;
 use crate::replication::requests::linearizable::held::{Accept, HeldAccept};
 

@@ -15,11 +15,10 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{RangeRequest, ScanRequest, Shard};
 
 use crate::context::Context;
+use crate::context::answer::Sender;
 use crate::context::quorum_page::{PageBasis, Position};
 use crate::lifecycle::SafetyRule;
-use crate::replication::anti_entropy::streaming::catch_up;
-use crate::replication::replica::basis::{BASIS_LEVEL, seen_by_reader};
-use crate::replication::requests::admit_peer::Sender;
+use crate::replication::replica::basis::{BASIS_LEVEL, has_merged, seen_by_reader};
 
 /// Call it before the local read. Unlike a get, a page also profits without tables, because fewer keys are sent.
 pub(super) fn take_basis<D: Disk, R: Runtime>(
@@ -167,7 +166,7 @@ impl<R: Runtime> Unseen<R> {
         let at = self.partitions.partition_point(|it| it.range.last < record.token);
         self.partitions.get(at).is_some_and(|UnseenPartition { range, theirs, .. }| {
             range.contains(record.token)
-                && !(theirs.contains(record.dot) && catch_up::has(theirs, record))
+                && !(theirs.contains(record.dot) && has_merged(theirs, record))
         })
     }
 }

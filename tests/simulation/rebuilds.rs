@@ -9,7 +9,7 @@ use annulus_net::wire::fields::Level;
 use annulus_tests::calls::{PlannedCall, Verb};
 use annulus_tests::cluster::{ClusterOptions, LWW, REGISTERS, SimCluster};
 
-use crate::regressions::{SECOND, options, put, start, wait, write};
+use crate::regressions::{KEYS, SECOND, check, options, put, start, wait, write};
 
 const MS: u64 = SECOND / 1000;
 
@@ -106,4 +106,17 @@ fn acknowledged_write_survives_a_rebuild_while_its_other_replica_is_cut_off() {
     call(&mut cluster, LWW, Verb::Get, Level::All);
     let found = violations(&mut cluster);
     assert!(found.is_empty(), "{found:#?}");
+}
+
+#[test]
+fn damage_ends_in_the_partitions_of_other_nodes_too() {
+    let options = ClusterOptions { has_cache: false, partition_bits: 5, ..options(1, 5, LWW) };
+    let mut cluster = start(&options);
+    write(&mut cluster, 0, 0..KEYS, put(LWW));
+    let table = flush(&mut cluster);
+    cluster.kill(0);
+    cluster.disk(0, 0).truncate(&table, 10);
+    cluster.start(0);
+    wait(&mut cluster, "the table is rebuilt", |it| it.is_up(0) && is_rebuilt(it));
+    check(&mut cluster, options);
 }

@@ -67,6 +67,8 @@ struct Filling {
 #[derive(Debug)]
 pub(crate) struct Rebuild {
     filling: Option<Filling>,
+    /// The ID of the task that clears a range without a rebuild.
+    clearing: Option<u64>,
     next_check: Instant,
     /// Counts attempts that have not succeeded, so that ranges and helpers alternate.
     attempts: usize,
@@ -81,6 +83,7 @@ impl Rebuild {
     pub(in crate::replication) fn new(now: Instant) -> Rebuild {
         Rebuild {
             filling: None,
+            clearing: None,
             next_check: now,
             attempts: 0,
             lost: None,
@@ -160,7 +163,7 @@ impl Rebuild {
         let attempt = self.attempts;
         self.attempts = attempt.wrapping_add(1);
         if parts.is_empty() {
-            return;
+            return self.clear_unneeded(cx, unknown);
         }
         let (partition, range) = parts[attempt % parts.len()];
         let may_help = |node: &NodeId| {
@@ -200,6 +203,34 @@ impl Rebuild {
         let elsewhere = elsewhere.filter(|_| !may_revert);
         self.filling = Some(Filling { session, range, seen, elsewhere, may_revert, floor: None });
         self.request_page(cx);
+    }
+
+    /// No replica of this node is in `unknown`: clears the damage of adjacent partitions without hints. Tables keep the
+    /// records of a partition that has moved away, and their compaction would fail for ever.
+    fn clear_unneeded<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        unknown: &[TokenRange],
+    ) {
+        let (topology, bits) = (&cx.network.topology, cx.map.partition_bits());
+        let is_unneeded =
+            |it: &PartitionId| cx.store.seen(*it).is_empty() && !cx.store.is_busy(*it);
+        let first_run = |range: &TokenRange| {
+            let mut all =
+                (range.first.partition(bits).0..=range.last.partition(bits).0).map(PartitionId);
+            let first = all.find(is_unneeded)?;
+            let last = all.take_while(is_unneeded).last().unwrap_or(first);
+            Some(TokenRange { first: first.range(bits).first, last: last.range(bits).last })
+        };
+        if self.clearing.is_some() || topology.is_alone() {
+            return;
+        }
+        let Some(range) = unknown.iter().find_map(first_run) else { return };
+        let (shard, id) = (cx.store.clone(), cx.network.next_id());
+        self.clearing = Some(id);
+        cx.spawn(
+            async move { Done::RebuildCleared { id, cleared: shard.clear_unknown(range).await } },
+        );
     }
 
     fn request_page<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
@@ -286,6 +317,9 @@ impl Rebuild {
         id: u64,
         cleared: Result<(), Error>,
     ) {
+        if self.clearing.take_if(|it| *it == id).is_some() && cleared.is_ok() {
+            self.next_check = cx.now;
+        }
         if self.awaits(id) {
             if let Err(error) = &cleared {
                 tracing::warn!(%error, "cannot mark a rebuilt range as complete");
@@ -331,7 +365,7 @@ impl Rebuild {
 
     /// The shard was reopened or split: the rebuild in progress is obsolete.
     pub(crate) fn forget(&mut self) {
-        self.filling = None;
+        (self.filling, self.clearing) = (None, None);
     }
 }
 

@@ -19,7 +19,7 @@ use crate::redis_scenario::RedisScenario;
 use crate::workload::Mix;
 
 /// The seeds of every scenario that `cargo test` runs.
-pub const DEFAULT_SEEDS: Range<u64> = 20..22;
+pub const DEFAULT_SEEDS: Range<u64> = 19..22;
 /// The further seeds of every scenario that `.ci/run` runs.
 pub const EXTENDED_SEEDS: Range<u64> = DEFAULT_SEEDS.end..32;
 

@@ -199,3 +199,14 @@ fn scan_loses_keys_if_its_basis_outlasts_a_move() {
         cluster.violations().first().map_or(Ok(()), |it| Err(it.to_string()))
     });
 }
+
+#[test]
+fn scan_is_answered_at_its_deadline_while_the_disk_stalls() {
+    let mut cluster = start(&options(1, 3, LWW));
+    write(&mut cluster, 1, 0..KEYS, put(LWW));
+    flush(&mut cluster);
+    delay_table_read(&mut cluster, 0, 1, 5 * SECOND);
+    cluster.begin_scan(0, PlannedCall { verb: Verb::Get, ..put(LWW) });
+    cluster.drive(6 * SECOND);
+    assert_eq!(cluster.violations(), []);
+}

@@ -63,6 +63,8 @@ pub(crate) struct PageRequest {
     pub(crate) memory: Charge,
     /// When it began to wait for that memory, until its read begins.
     pub(crate) waiting_since: Option<Instant>,
+    /// During the local read, `Context::waiting` keeps the origin under this ID, and answers it at the deadline.
+    pub(crate) task: Option<u64>,
     /// Whether another replica has requested the page as a listing.
     pub(crate) is_listing: bool,
     /// Set if the other replicas are to reply with listings.
@@ -115,6 +117,7 @@ impl PageRequest {
             older: Vec::new(),
             memory: Charge::default(),
             waiting_since: None,
+            task: None,
             is_listing: false,
             basis: None,
         }

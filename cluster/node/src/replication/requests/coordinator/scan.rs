@@ -20,6 +20,7 @@ use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::response::{Failure, Page};
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
+use futures_channel::oneshot;
 
 use self::listing::Unseen;
 use self::local::PageFormat;
@@ -188,6 +189,11 @@ fn read_local_page<D: Disk, R: Runtime>(
     };
     let pages = [(); 2].map(|()| page_of(cx, &request.scan()));
     cx.timings.enter(Some(&request.origin), Stage::Disk);
+    // Other shards and nodes keep the deadlines of the requests that they forward.
+    if let Origin::Connection(..) = request.origin {
+        let origin = std::mem::replace(&mut request.origin, Origin::Task(oneshot::channel().0));
+        request.task = Some(cx.waiting.add(origin, deadline, Status::EXPIRED));
+    }
     let shard = cx.store.clone();
     cx.spawn_as(TaskOwner::Client, "scan", async move {
         let _wait = wait;

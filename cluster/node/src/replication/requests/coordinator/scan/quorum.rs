@@ -117,6 +117,11 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
         PageStep::LocalRead { local, quorum, began } => {
             let nanos = cx.now.nanos_since(began);
             cx.admission.record_wait(WaitStage::Read, nanos);
+            if let Some(task) = request.task.take() {
+                // It was answered at its deadline.
+                let Some(origin) = cx.waiting.take(task) else { return };
+                request.origin = origin;
+            }
             match local {
                 Ok(local) if quorum.peers.is_empty() => {
                     let next = local.next.as_ref().map(|(token, key)| (*token, key.as_slice()));

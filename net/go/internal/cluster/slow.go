@@ -99,7 +99,12 @@ func (c *Conn) checkLate(a *Attempt, now time.Duration) time.Duration {
 			signal(a.Wake, struct{}{})
 		}
 		// The interval grows, or thousands of calls would keep the client busy while a whole cluster stalls.
-		a.lateAt = now + max(a.Delay, (now-a.queuedAt)/8)
+		// It grows faster in the queue, which no window bounds.
+		interval := now - a.queuedAt
+		if a.id != 0 {
+			interval /= 8
+		}
+		a.lateAt = now + max(a.Delay, interval)
 	}
 	return min(a.Deadline, a.lateAt)
 }

@@ -101,8 +101,9 @@ func (c *Conn) check() {
 			isSilent = true
 			c.setSilent(true)
 		}
-		// Deadlines that are close together share a check.
-		c.checkAt(max(next, now+time.Millisecond), now)
+		// Deadlines that are close together share a check, which takes longer with each queued attempt.
+		pause := time.Millisecond + time.Duration(len(c.queue))*4*time.Microsecond
+		c.checkAt(max(next, now+min(pause, tick/5)), now)
 	}
 	c.mu.Unlock()
 

@@ -29,6 +29,8 @@ enum ReservationState {
     Void(Token, Dot),
     /// Ends with this log record.
     Ends(Lsn),
+    /// The first timestamp of a span, which ends with the next version in the list.
+    Span,
 }
 
 /// The reserved versions of this shard that are undecided.
@@ -47,6 +49,8 @@ impl Reserved {
     #[inline]
     pub(super) fn oldest(&mut self, visible: Lsn) -> Option<Timestamp> {
         while let Some((stamp, state)) = self.versions.front() {
+            let state =
+                if matches!(state, ReservationState::Span) { &self.versions[1].1 } else { state };
             if !matches!(state, ReservationState::Ends(lsn) if *lsn <= visible) {
                 return Some(*stamp);
             }
@@ -98,7 +102,7 @@ impl Reserved {
             ReservationState::Open(token, dot) | ReservationState::Void(token, dot) => {
                 Some((PartitionId(token.partition(bits).0 ^ 1), *stamp, *dot))
             }
-            ReservationState::Ends(_) => None,
+            ReservationState::Ends(_) | ReservationState::Span => None,
         });
         self.elsewhere = known.chain(out).collect();
     }
@@ -141,6 +145,28 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         reserved.oldest(self.state.log.visible());
         reserved.set(stamp, ReservationState::Open(token, dot));
         Ok((stamp, dot))
+    }
+
+    /// As [`Shard::reserve_version`], and also reserves the `count` timestamps below that version, for writes that its
+    /// record replaces at once.
+    ///
+    /// # Errors
+    /// As [`Shard::reserve_version`].
+    #[doc(hidden)]
+    pub fn reserve_span(
+        &self,
+        token: Token,
+        count: u16,
+        wall: WallMicros,
+    ) -> Result<(Timestamp, Dot)> {
+        assert!(count > 0, "a span begins below its version");
+        let skipped = Timestamp(self.clock_last().0 + u64::from(count));
+        self.clock_observe(skipped, skipped.wall())?;
+        let version = self.reserve_version(token, wall)?;
+        let versions = &mut self.state.reserved.borrow_mut().versions;
+        let first = Timestamp(version.0.0 - u64::from(count));
+        versions.insert(versions.len() - 1, (first, ReservationState::Span));
+        Ok(version)
     }
 
     /// Appends the write of a reserved version to the log.

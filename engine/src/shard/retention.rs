@@ -92,8 +92,9 @@ pub(crate) struct RetentionRules {
 }
 
 impl<D: Disk, R: Runtime> Shard<D, R> {
-    /// Lets compactions replace the values of these last-write-wins namespaces by tombstones, if they have expired by
+    /// Lets compactions replace the values of these namespaces by tombstones, if they have expired by
     /// `now`. Such a tombstone wins over the value on other replicas, so one clock must not decide `now`.
+    /// [`Shard::keep_expired_values`] takes precedence.
     #[doc(hidden)]
     pub fn drop_expired_values(
         &self,
@@ -263,6 +264,7 @@ impl Retention for RetentionRules {
 
     fn drops_expired_value(&self, record: &RecordRef<'_>) -> bool {
         record.is_expired(self.expired_by.get())
+            && !self.keeps_expired_value(record)
             && self.dropping_values.borrow().binary_search(&record.namespace).is_ok()
     }
 

@@ -374,7 +374,12 @@ fn expired_values_that_must_not_be_purged_become_tombstones() {
         shard.drop_expired_values([NS], wall());
         idle(&world, 60);
         assert!(shard.stats().table_bytes > before / 2);
+        // The expiry of a linearizable value is not final yet.
         shard.drop_expired_values([NS], wall());
+        shard.keep_expired_values([NS], put.timestamp.wall());
+        idle(&world, 60);
+        assert!(shard.stats().table_bytes > before / 2);
+        shard.keep_expired_values([NS], wall());
         match is_requested {
             true => assert_eq!(compact(&world, &shard, Some(NS)).error, None),
             false => idle(&world, 30),

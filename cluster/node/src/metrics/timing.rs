@@ -77,6 +77,7 @@ pub struct TimingMetrics {
     pub replica_reads_saved: u64,
     /// Further attempts of forwarded requests.
     pub(crate) forward_hedges: u64,
+    pub(crate) redis_non_atomic_transactions: u64,
     /// Background reads that compete with those of requests.
     pub(crate) size_estimate_read_bytes: u64,
 }
@@ -91,6 +92,7 @@ impl TimingMetrics {
         self.untimed += other.untimed;
         self.replica_reads_saved += other.replica_reads_saved;
         self.forward_hedges += other.forward_hedges;
+        self.redis_non_atomic_transactions += other.redis_non_atomic_transactions;
         self.size_estimate_read_bytes += other.size_estimate_read_bytes;
         for (task, other) in &other.step_cpu {
             self.step_cpu.entry(*task).or_default().merge(other);
@@ -140,6 +142,8 @@ impl TimingMetrics {
         count("replica_reads_saved_total", help, self.replica_reads_saved);
         let help = "Forwarded requests that were also sent to another replica.";
         count("forward_hedges_total", help, self.forward_hedges);
+        let help = "Redis transactions that used several keys.";
+        count("redis_non_atomic_transactions_total", help, self.redis_non_atomic_transactions);
         let help = "Bytes scanned to estimate the sizes of namespaces.";
         count("size_estimate_read_bytes_total", help, self.size_estimate_read_bytes);
         text

@@ -140,6 +140,12 @@ fn strict_multi_refuses_exactly_the_transactions_that_are_not_atomic() {
         shard.replies(SHORT).pop().unwrap()
     };
     assert_eq!(last_line(&mut shard, "MULTI|INCR a|INCR b|EXEC"), ":1");
+    for commands in
+        ["MULTI|INCR c|INCR c|EXEC", "MSET c 1 d 1", "WATCH c|INCR d|MULTI|GET a|GET b|EXEC"]
+    {
+        last_line(&mut shard, commands);
+    }
+    assert_eq!(shard.world.server.timing_metrics().redis_non_atomic_transactions, 2);
     shard.world.server.require_atomic_redis_transactions();
     for commands in [
         "MULTI|INCR a|INCR b|EXEC",

@@ -337,9 +337,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         };
         let has_others = !session.watched.iter().all(is_own);
         // Other watched keys are checked before the transaction's key is accessed, not atomically with that.
-        if self.connections.redis.is_multi_strict
-            && (plan.has_several || (plan.key.is_some() && has_others))
-        {
+        let is_atomic = !plan.has_several && (plan.key.is_none() || !has_others);
+        if self.connections.redis.is_multi_strict && !is_atomic {
             return discard(session, out, NOT_ATOMIC);
         }
         let database = plan.key.as_ref().map_or(session.client.database, |(database, _)| *database);
@@ -356,6 +355,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             (session.transaction, session.watched) = (None, Vec::new());
             session.reply(out, |reply| reply.null_array());
             return Begun::Yes;
+        }
+        if let Some(transaction) = session.transaction.as_mut().filter(|_| !is_atomic) {
+            transaction.count_as_not_atomic(&self.cx.timings);
         }
         // Only a transaction that is nothing but a change can run beside other commands.
         let is_change = plan.key.is_some() && plan.accesses.iter().all(Option::is_some);

@@ -11,6 +11,7 @@ use annulus_net::redis::request::{Arguments, OwnedArguments};
 use annulus_net::redis::table::{Class, Verb};
 use annulus_net::wire::fields::Version;
 
+use crate::context::timing::Timings;
 use crate::frontend::redis::check_key;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::key_command::KeyCommand;
@@ -42,6 +43,8 @@ pub(crate) struct Transaction {
     pub(super) is_broken: bool,
     /// The check of the watched keys has failed, and has replied to EXEC.
     pub(super) is_answered: bool,
+    /// It was counted as not atomic. EXEC may begin several times.
+    is_counted: bool,
 }
 
 /// A key that a connection watches.
@@ -145,6 +148,21 @@ impl Transaction {
     /// Memory of the queued commands, in bytes.
     pub(super) fn memory(&self) -> usize {
         if self.is_broken { 0 } else { self.bytes + self.commands.len() * COMMAND_BYTES }
+    }
+
+    /// Counts it as not atomic, and logs the shard's first such transaction.
+    pub(super) fn count_as_not_atomic(&mut self, timings: &Timings) {
+        if std::mem::replace(&mut self.is_counted, true) {
+            return;
+        }
+        let count = &mut timings.counters().redis_non_atomic_transactions;
+        *count += 1;
+        if *count == 1 {
+            tracing::warn!(
+                "a Redis transaction uses several keys, so it is not atomic; set `redis-strict-multi` to refuse such \
+transactions"
+            );
+        }
     }
 
     /// A command was refused, so EXEC fails and the others are not needed.

@@ -34,7 +34,6 @@ use crate::wire::response::{self, Failure};
 use crate::wire::slices::{FrameWriter, Gathered, Head, Reassembly, ReassemblyLimits};
 use crate::wire::status::Status;
 use crate::wire::version::Versions;
-use long_requests::LongRequests;
 use replies::{ReplyState, TOO_MANY, Timing};
 
 pub use crate::compat::server_connection::*;
@@ -239,7 +238,6 @@ impl ServerConnection {
     #[must_use]
     pub fn new(now: Instant, info: &ServerInfo, budget: MemoryBudget) -> ServerConnection {
         let options = &info.options;
-        let limits = &info.welcome.limits;
         let mut decoder = FrameDecoder::new();
         decoder.set_body_size_max(HELLO_BODY_MAX);
         ServerConnection {
@@ -251,30 +249,7 @@ impl ServerConnection {
                     .long_request_bytes_max
                     .max(info.decode_context().request_size_max()),
             }),
-            state: ReplyState {
-                writer: FrameWriter::default(),
-                in_flight: 0,
-                in_flight_bytes: 0,
-                in_flight_max: limits.in_flight_max,
-                in_flight_bytes_max: limits.in_flight_bytes_max as usize,
-                window: limits.in_flight_max.max(1),
-                long_reply_bytes_max: options.long_reply_bytes_max,
-                budget,
-                long_requests: Charge::default(),
-                defers_input: false,
-                queued: Some(Charge::default()),
-                waiting: None,
-                follows_map: false,
-                supports_items: false,
-                takes_events: false,
-                has_old_map: false,
-                hot: false,
-                deadlines: Default::default(),
-                longs: LongRequests::default(),
-                read_size: ReadEstimate::new(limits.value_size_max as usize),
-                user: None,
-                caller: Caller::default(),
-            },
+            state: ReplyState::new(info, budget),
             greeted: false,
             draining: false,
             closed: false,
@@ -427,7 +402,7 @@ impl ServerConnection {
 
     /// Called periodically: a connection with waiting requests or answers counts as in use.
     pub fn note_use(&mut self, now: Instant) {
-        if self.state.in_flight > 0 || self.has_queued() || self.stalled_since.is_some() {
+        if !self.state.is_idle() || self.has_queued() || self.stalled_since.is_some() {
             self.used_at = now;
         }
     }
@@ -505,6 +480,13 @@ impl ServerConnection {
         self.state.in_flight
     }
 
+    /// Unanswered requests that have [left the window](Replies::leave_window), and are not counted as in flight.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn watches(&self) -> u32 {
+        self.state.watches
+    }
+
     /// Whether the HELLO has been answered.
     #[must_use]
     pub fn is_greeted(&self) -> bool {
@@ -550,7 +532,7 @@ impl ServerConnection {
     /// Whether nothing is left to be answered after [`ServerConnection::drain`].
     #[must_use]
     pub fn is_drained(&self) -> bool {
-        self.draining && self.state.in_flight == 0 && !self.has_queued()
+        self.draining && self.state.is_idle() && !self.has_queued()
     }
 
     /// When [`ServerConnection::handle_timeout`] must be called, if nothing happens earlier.
@@ -620,7 +602,7 @@ impl ServerConnection {
                     "timed out waiting for the client to read responses",
                 )
             }),
-            (options.idle_timeout_ms > 0 && self.greeted && self.state.in_flight == 0)
+            (options.idle_timeout_ms > 0 && self.greeted && self.state.is_idle())
                 .then(|| due(self.used_at, options.idle_timeout_ms, "idle timeout")),
         ]
     }

@@ -27,16 +27,27 @@ pub struct Ticket {
     pub(super) request_id: u32,
     /// Bytes that it counts for until it is answered: in flight, or of long requests.
     cost: u32,
-    is_long: bool,
+    counted: Counted,
     opcode: u8,
     place: u32,
     account: u16,
 }
 
+/// The limits that a request counts against until it is answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Counted {
+    /// The window, and the bytes in flight.
+    Frame,
+    /// The window, and the memory for long requests.
+    Slices,
+    /// None of the connection's limits.
+    Watch,
+}
+
 impl Ticket {
     /// The ticket of a request that counts for no bytes.
     pub(super) fn new(request_id: u32, opcode: u8) -> Ticket {
-        Ticket { request_id, cost: 0, is_long: false, opcode, place: 0, account: 0 }
+        Ticket { request_id, cost: 0, counted: Counted::Frame, opcode, place: 0, account: 0 }
     }
 
     /// A number that the holder keeps with the request; 0 at first.
@@ -65,6 +76,14 @@ impl Ticket {
         self.account = account;
     }
 
+    /// Whether [`Replies::leave_window`] was called for the request.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_watch(&self) -> bool {
+        self.counted == Counted::Watch
+    }
+
     /// The client's id of the request.
     #[must_use]
     pub fn request_id(&self) -> u32 {
@@ -86,6 +105,8 @@ pub(super) struct ReplyState {
     pub(super) caller: Caller,
     pub(super) writer: FrameWriter,
     pub(super) in_flight: u32,
+    /// Unanswered requests that have left the window, and so `in_flight`.
+    pub(super) watches: u32,
     pub(super) in_flight_bytes: usize,
     pub(super) in_flight_max: u32,
     pub(super) in_flight_bytes_max: usize,
@@ -168,6 +189,14 @@ impl Replies<'_> {
     #[must_use]
     pub fn in_flight(&self) -> u32 {
         self.state.in_flight
+    }
+
+    /// Stops counting a WATCH as in flight, so that it delays no other request. The caller limits its memory.
+    #[doc(hidden)]
+    pub fn leave_window(&mut self, ticket: &mut Ticket) {
+        self.state.release(ticket);
+        (ticket.counted, ticket.cost) = (Counted::Watch, 0);
+        self.state.watches += 1;
     }
 
     /// The client's address.
@@ -425,7 +454,8 @@ impl Replies<'_> {
         let state = &self.state;
         let queued = state.writer.queued_bytes();
         // The memory of a page was reserved for that page.
-        let is_limited = size > FRAME_BODY_MAX && ticket.opcode == Opcode::Get.request();
+        let is_limited =
+            size > FRAME_BODY_MAX && (ticket.opcode == Opcode::Get.request() || ticket.is_watch());
         let fits = (queued == 0 || queued + size <= state.long_reply_bytes_max)
             && size <= state.budget.total();
         (fits || !is_limited) && state.budget.keeps_reply(size)
@@ -547,10 +577,10 @@ impl Replies<'_> {
     ) where
         H: FnMut(&mut Replies<'_>, Arrival, Request<'_>),
     {
-        let is_long = header.is_slice();
+        let counted = if header.is_slice() { Counted::Slices } else { Counted::Frame };
         let ticket = Ticket {
             cost: size_u32(cost),
-            is_long,
+            counted,
             ..Ticket::new(header.request_id, header.opcode)
         };
         if timing.draining {
@@ -596,6 +626,41 @@ const NO_REPLY_ROOM: Failure<'static> = Failure {
 };
 
 impl ReplyState {
+    /// The state of a connection that was just accepted.
+    pub(super) fn new(info: &ServerInfo, budget: MemoryBudget) -> ReplyState {
+        let (options, limits) = (&info.options, &info.welcome.limits);
+        ReplyState {
+            writer: FrameWriter::default(),
+            in_flight: 0,
+            watches: 0,
+            in_flight_bytes: 0,
+            in_flight_max: limits.in_flight_max,
+            in_flight_bytes_max: limits.in_flight_bytes_max as usize,
+            window: limits.in_flight_max.max(1),
+            long_reply_bytes_max: options.long_reply_bytes_max,
+            budget,
+            long_requests: Charge::default(),
+            defers_input: false,
+            queued: Some(Charge::default()),
+            waiting: None,
+            follows_map: false,
+            supports_items: false,
+            takes_events: false,
+            has_old_map: false,
+            hot: false,
+            deadlines: Default::default(),
+            longs: LongRequests::default(),
+            read_size: ReadEstimate::new(limits.value_size_max as usize),
+            user: None,
+            caller: Caller::default(),
+        }
+    }
+
+    /// Whether every request has been answered.
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight == 0 && self.watches == 0
+    }
+
     /// Counts a request as in flight, if there is room. A single request always has room.
     #[inline]
     pub(super) fn admit(&mut self, cost: usize) -> bool {
@@ -610,10 +675,14 @@ impl ReplyState {
 
     #[inline]
     fn release(&mut self, ticket: &Ticket) {
+        if ticket.is_watch() {
+            self.watches -= 1;
+            return;
+        }
         debug_assert!(self.in_flight > 0, "a ticket is a request in flight");
         self.in_flight = self.in_flight.saturating_sub(1);
         let cost = ticket.cost as usize;
-        if ticket.is_long {
+        if ticket.counted == Counted::Slices {
             return self.end_long(cost);
         }
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(cost);

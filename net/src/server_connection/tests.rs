@@ -1,6 +1,7 @@
 //! Tests of the server's side of a connection, with a fixture that sends the frames of a client.
 
 mod fixtures;
+mod watches;
 mod with_client;
 
 use std::collections::BTreeMap;

@@ -312,17 +312,21 @@ impl OperationFlags {
     pub const DIRECT: OperationFlags = OperationFlags(1 << 13);
     /// The field of `ONCE` contains the [`TimestampBounds`] of an `lww` write.
     pub const BOUNDS: OperationFlags = OperationFlags(1 << 14);
+    /// The put adds its value to the key's integer. Only for servers with the feature `ADD`.
+    pub const ADD: OperationFlags = OperationFlags(1 << 15);
     /// The flags of the feature `HEDGE`.
     pub const HEDGING: OperationFlags = OperationFlags(0b111 << 12);
     /// The flags that the options of a write keep.
-    pub(crate) const WRITE_CHOICES: OperationFlags = OperationFlags(0b1111 | Self::HEDGING.0);
+    pub(crate) const WRITE_CHOICES: OperationFlags =
+        OperationFlags(0b1111 | Self::HEDGING.0 | Self::ADD.0);
 
     /// Flags that add no field or condition: the caller may set them directly.
     pub const CHOICES: OperationFlags = OperationFlags(0b1110_0000_1111);
     /// Flags of a get.
     pub(crate) const GET: OperationFlags = OperationFlags(0b1110_0000_1111);
     /// Flags of a put.
-    pub(crate) const PUT: OperationFlags = OperationFlags(0b001_1111_1111 | Self::HEDGING.0);
+    pub(crate) const PUT: OperationFlags =
+        OperationFlags(0b001_1111_1111 | Self::HEDGING.0 | Self::ADD.0);
     /// Flags of a delete.
     pub(crate) const DELETE: OperationFlags = OperationFlags(0b001_1010_1111 | Self::HEDGING.0);
 

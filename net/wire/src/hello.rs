@@ -61,6 +61,10 @@ pub const FEATURE_CHANGES: u64 = 1 << 7;
 pub const FEATURE_DEADLINE: u64 = 1 << 8;
 /// Feature: writes may have the flags of [hedging](super::fields::OperationFlags::HEDGING).
 pub const FEATURE_HEDGE: u64 = 1 << 9;
+/// Feature: a put may have the flag [`ADD`](super::fields::OperationFlags::ADD).
+pub const FEATURE_ADD: u64 = 1 << 10;
+/// Feature: a CHANGES request may watch one key.
+pub const FEATURE_WATCH: u64 = 1 << 11;
 /// Longest client or namespace name, in bytes.
 pub const NAME_SIZE_MAX: usize = 256;
 /// Longest credential, in bytes.

@@ -9,6 +9,7 @@
 
 #![forbid(unsafe_code)]
 
+mod add;
 // Hidden only while rustdoc runs, so that the compiler still reports missing documentation.
 #[cfg_attr(doc, doc(hidden))]
 pub mod address;
@@ -53,6 +54,7 @@ pub mod slices;
 pub mod status;
 #[cfg_attr(doc, doc(hidden))]
 pub mod version;
+mod watch;
 
 pub use fields::{Condition, Level, OnceId, OperationFlags, Ttl, Version};
 #[cfg_attr(doc, doc(hidden))]
@@ -64,6 +66,12 @@ pub use request::{DecodeContext, Request};
 pub use status::{Class, Status};
 #[cfg_attr(doc, doc(hidden))]
 pub use version::Versions;
+
+/// For the other crates of Annulus. It can change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::watch::Watch;
+}
 
 #[cfg(test)]
 mod tests;

@@ -65,7 +65,7 @@ pub struct WriteOptions<'a> {
     pub context: Option<&'a [u8]>,
     /// Makes a retry harmless.
     pub once: Option<OnceId>,
-    /// HASHED, SLOPPY, STRICT, TRACE, REPEATED, DIRECT, BOUNDS. Flags that announce a field are set by the encoder.
+    /// HASHED, SLOPPY, STRICT, TRACE, REPEATED, DIRECT, BOUNDS, ADD. Flags that announce a field are set by the encoder.
     pub flags: OperationFlags,
 }
 
@@ -170,12 +170,15 @@ impl<'a> Operation<'a> {
         raw.operation(context)
     }
 
-    /// Checks one operation without hashing its key.
+    /// Checks one entry of a batch without hashing its key.
     ///
     /// # Errors
     /// As [`Operation::decode`].
     pub(crate) fn check(reader: &mut Reader<'a>, context: &DecodeContext) -> Result<(), Refusal> {
-        Raw::decode(reader, context).map(drop)
+        if Raw::decode(reader, context)?.flags.has(OperationFlags::ADD) {
+            return Err(Refusal::new(Status::UNSUPPORTED, "ADD cannot be part of a batch"));
+        }
+        Ok(())
     }
 
     /// The operation's opcode.
@@ -534,6 +537,9 @@ impl<'a> Raw<'a> {
     #[inline(always)]
     fn optional_fields(&mut self, reader: &mut Reader<'a>) -> Result<(), Refusal> {
         let flags = self.flags;
+        if flags.has(OperationFlags::ADD) {
+            super::add::check(flags, self.argument)?;
+        }
         if flags.has(OperationFlags::IF_ABSENT.with(OperationFlags::IF_VERSION)) {
             return Err(Refusal::bad("if-absent and if-version cannot be combined"));
         }

@@ -111,7 +111,8 @@ pub enum Request<'a> {
     Stats,
     /// A named command with JSON both ways.
     Admin(Admin<'a>),
-    /// A page of a change feed. [`ChangesRequest`](super::changes::ChangesRequest) decodes the body.
+    /// A page of a change feed. [`ChangesRequest`](super::changes::ChangesRequest) decodes the body,
+    /// unless it is a WATCH of one key.
     Changes(&'a [u8]),
 }
 
@@ -252,7 +253,7 @@ pub enum Outgoing<'a> {
     Stats,
     /// A named command; at most [`COMMAND_SIZE_MAX`] bytes of name.
     Admin(Admin<'a>),
-    /// An encoded [`ChangesRequest`](super::changes::ChangesRequest).
+    /// An encoded [`ChangesRequest`](super::changes::ChangesRequest) or WATCH.
     Changes(&'a [u8]),
 }
 

@@ -104,6 +104,10 @@ statuses! {
     CURSOR_OTHER_NAMESPACE = 78;
     /// The namespace has no change feed.
     NO_FEED = 79;
+    /// The key of an `add` does not contain a decimal 64-bit integer.
+    NOT_INTEGER = 80;
+    /// The result of an `add` does not fit into a signed 64-bit integer.
+    OVERFLOW = 81;
 
     /// A queue is full; try again after `retry_after_ms`.
     BUSY = 96;

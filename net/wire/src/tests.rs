@@ -436,7 +436,7 @@ fn batch_with_a_short_hashed_key_is_refused() {
 fn flags_invalid_for_the_opcode_are_refused() {
     let key = b"12345678";
     for (verb, allowed) in
-        [(3u8, 0b1110_0000_1111u16), (4, 0b111_0001_1111_1111), (5, 0b111_0001_1010_1111)]
+        [(3u8, 0b1110_0000_1111u16), (4, 0b1111_0001_1111_1111), (5, 0b111_0001_1010_1111)]
     {
         for bit in 0..16 {
             let flags = 1u16 << bit;
@@ -455,16 +455,17 @@ fn flags_invalid_for_the_opcode_are_refused() {
             body.extend_from_slice(key);
             let status = status_of(Request::decode(verb, &body, &CONTEXT).map(drop));
             let known = allowed & flags != 0;
-            let lacks_once =
-                [OperationFlags::REPEATED.0, OperationFlags::BOUNDS.0].contains(&flags);
+            let lacks_field =
+                [OperationFlags::REPEATED.0, OperationFlags::BOUNDS.0, OperationFlags::ADD.0]
+                    .contains(&flags);
             assert_eq!(
                 status == Status::BAD_REQUEST,
-                known && lacks_once,
+                known && lacks_field,
                 "verb {verb} bit {bit}: {status}"
             );
             assert_eq!(
                 status == Status::OK,
-                known && !lacks_once,
+                known && !lacks_field,
                 "verb {verb} bit {bit}: {status}"
             );
             assert_eq!(status == Status::UNSUPPORTED, !known, "verb {verb} bit {bit}: {status}");

@@ -9,7 +9,6 @@
 
 #![forbid(unsafe_code)]
 
-mod add;
 // Hidden only while rustdoc runs, so that the compiler still reports missing documentation.
 #[cfg_attr(doc, doc(hidden))]
 pub mod address;

@@ -16,6 +16,8 @@
 //! | 12     | 4    | argument  | put: value's bytes; get: `max_staleness_ms`, 0 any; delete: 0 |
 //! | 16     |      |           | optional fields in the order of their flags, key, value       |
 
+mod add;
+
 use annulus_model::items::split_item_key;
 use annulus_model::{NamespaceId, Piece, Pieces, Timestamp, Token, Value, limits};
 
@@ -538,7 +540,7 @@ impl<'a> Raw<'a> {
     fn optional_fields(&mut self, reader: &mut Reader<'a>) -> Result<(), Refusal> {
         let flags = self.flags;
         if flags.has(OperationFlags::ADD) {
-            super::add::check(flags, self.argument)?;
+            add::check(flags, self.argument)?;
         }
         if flags.has(OperationFlags::IF_ABSENT.with(OperationFlags::IF_VERSION)) {
             return Err(Refusal::bad("if-absent and if-version cannot be combined"));

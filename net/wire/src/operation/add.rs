@@ -4,11 +4,11 @@
 //!
 //! Invariant: a decoded ADD has a delta, and no condition, context or idempotency key.
 
-use super::codec::Malformed;
-use super::fields::OperationFlags;
-use super::operation::Put;
-use super::request::Refusal;
-use super::response::WriteInfo;
+use super::Put;
+use crate::codec::Malformed;
+use crate::fields::OperationFlags;
+use crate::request::Refusal;
+use crate::response::WriteInfo;
 
 impl Put<'_> {
     /// The amount to add, if the put is an ADD. Its `value` must then not be stored.

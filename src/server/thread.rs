@@ -406,7 +406,8 @@ fn server_info(node: &Node, identity: &NodeIdentity, index: u32) -> ServerInfo {
             shard_count: identity.shard_count,
             shard: index,
             node: identity.node,
-            features: hello::FEATURE_CHANGES
+            features: hello::FEATURE_ADD
+                | hello::FEATURE_CHANGES
                 | hello::FEATURE_DEADLINE
                 | hello::FEATURE_GROWTH
                 | hello::FEATURE_ITEMS

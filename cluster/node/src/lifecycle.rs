@@ -52,4 +52,8 @@ pub enum SafetyRule {
     IgnoreLaterAnnouncements,
     /// A promise waits for the writes of its key that are in the log, but not in a memtable yet.
     AwaitLogged,
+    /// A round answers only the queued operations that had arrived before it contacted the replicas.
+    ServeEarlierArrivals,
+    /// Queued writes succeed with the first one only if that was applied by the proposal which includes them.
+    MatchProposal,
 }

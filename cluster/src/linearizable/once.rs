@@ -99,8 +99,9 @@ impl Memory {
     }
 
     /// Copies another memory into the buffer of this one.
+    #[doc(hidden)]
     #[inline]
-    pub(super) fn copy_from(&mut self, other: &Memory) {
+    pub fn copy_from(&mut self, other: &Memory) {
         self.made.clone_from(&other.made);
         (self.forgotten, self.fence) = (other.forgotten, other.fence);
     }

@@ -12,7 +12,8 @@
 //! no rule: to the protocol, a spare is a replica whose ASK is delayed.
 //!
 //! `step.rs` defines input and output, `vote.rs` counts the replies, `evaluate.rs` decides what follows
-//! from them, and `nothing_new.rs` handles the replies of replicas that have not read the key.
+//! from them, and `nothing_new.rs` handles the replies of replicas that have not read the key. `sharing.rs` lets a round
+//! serve several operations.
 //!
 //! Invariant: an operation ends once, unless the caller resumes it instead of reporting the end. It ends
 //! as not started only if no ACCEPT with its write was ever sent; if one was sent and overruled, it
@@ -25,6 +26,7 @@
 
 mod evaluate;
 mod nothing_new;
+mod sharing;
 mod step;
 mod vote;
 
@@ -176,6 +178,9 @@ pub struct KeyOp {
     sent: Option<Version>,
     /// The key's version when the write was last proposed.
     base: Option<Version>,
+    evaluated: (Option<NodeId>, Option<Head>),
+    /// The live version, or absence, from which the caller cannot compute the write.
+    declined: Option<Option<Version>>,
     conflicts: u32,
     /// Request values as well: a record may have to be put again.
     want_whole: bool,
@@ -253,6 +258,8 @@ impl KeyOp {
             is_resumable: false,
             sent: None,
             base: None,
+            evaluated: (None, None),
+            declined: None,
             conflicts: 0,
             want_whole: matches!(goal, Goal::Mend(_)),
             answered: 0,
@@ -534,6 +541,9 @@ impl KeyOp {
     #[doc(hidden)]
     pub fn leave_queue(&mut self, moment: Moment, kept: Option<&Kept>, out: &mut Vec<Step>) {
         match (self.phase, self.goal) {
+            (Phase::Waiting, Goal::Write(..)) if self.sent.is_some() => {
+                self.continue_write(moment, self.sent, self.base, out)
+            }
             (Phase::Waiting, Goal::Write(..)) => {
                 // ASK is needed if the condition seems to be false, if the write was made before, or if
                 // more than a majority must have the write.
@@ -544,6 +554,10 @@ impl KeyOp {
                 if let Some(kept) = kept.filter(is_usable) {
                     self.kept = Some((kept.until, kept.head));
                     self.memory.copy_from(&kept.memory);
+                } else if kept.is_some_and(|it| {
+                    self.conclusion(Some(&it.head), &it.memory, 0, moment.wall).is_some()
+                }) {
+                    return self.send_requests(Version::default(), Want::Digest, out);
                 }
                 self.draw_ballot(out);
             }
@@ -581,7 +595,7 @@ impl KeyOp {
         match self.kept.filter(|(until, _)| version.0 <= *until) {
             Some((_, head)) => {
                 let accepted = AcceptedState { purged: Timestamp::ZERO, head: Some(head) };
-                self.base = Some(head.version);
+                (self.base, self.evaluated) = (Some(head.version), (None, Some(head)));
                 self.voters.iter_mut().for_each(|voter| voter.vote = Vote::Replied(accepted));
                 let then = Ended::Written(version, 0);
                 self.phase = Phase::Proposing(Proposal { version, then, is_own: true });

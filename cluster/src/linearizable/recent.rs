@@ -1,7 +1,7 @@
 //! State of the keys that a proposer wrote last: the next write of one needs no ASK.
 //!
 //! Invariant: there is an entry only between two proposals of this replica, of which the first was
-//! accepted by a majority. An operation that may propose removes it first, so that nothing is ever
+//! accepted by a majority. An operation that draws a ballot removes it first, so that nothing is ever
 //! built on a state that is in doubt. The promises themselves are in the memory of the majority: an
 //! outdated entry costs time, never correctness.
 
@@ -12,6 +12,8 @@ use super::{Head, Memory, value};
 
 /// Most keys with an entry.
 pub const RECENT_MAX: usize = 4096;
+/// Most bytes of a value that an entry keeps: enough for any integer.
+const VALUE_SIZE_MAX: usize = 24;
 
 /// What a majority of a key's replicas holds and has promised to this one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +33,8 @@ struct Entry {
     epoch: u32,
     namespace: NamespaceId,
     key: Vec<u8>,
+    /// The client's value and its size, if it is short.
+    value: Option<([u8; VALUE_SIZE_MAX], usize)>,
 }
 
 /// The chosen states of the keys that this proposer wrote last. By token, like promises: of keys with the same token
@@ -56,15 +60,20 @@ impl Recent {
         kept: Kept,
     ) {
         let Kept { until, head, memory } = kept;
-        self.put(token, (namespace, key), epoch, until, head).memory = memory;
+        self.put(token, (namespace, key), epoch, until, head).kept.memory = memory;
     }
 
     /// As [`Recent::keep`] for a record whose ballots are promised up to `until`. It reuses old buffers.
     #[doc(hidden)]
     pub fn keep_record(&mut self, record: &RecordRef<'_>, epoch: u32, until: Timestamp) {
         let key = (record.namespace, record.key);
-        let kept = self.put(record.token, key, epoch, until, Head::of(record));
-        value::parse(record, &mut kept.memory);
+        let entry = self.put(record.token, key, epoch, until, Head::of(record));
+        value::parse(record, &mut entry.kept.memory);
+        entry.value = record.value.whole().and_then(|stored| {
+            let (value, mut bytes) = (&stored[value::head_size(record)..], [0; VALUE_SIZE_MAX]);
+            bytes.get_mut(..value.len())?.copy_from_slice(value);
+            Some((bytes, value.len()))
+        });
     }
 
     /// Sets everything in the key's entry except the memory.
@@ -76,17 +85,34 @@ impl Recent {
         epoch: u32,
         until: Timestamp,
         head: Head,
-    ) -> &mut Kept {
+    ) -> &mut Entry {
         // Without its entry the oldest key needs an ASK.
         let (entry, _) = self.entries.put(token, || {
             let kept = Kept { until, head, memory: Memory::default() };
-            Entry { kept, epoch, namespace, key: Vec::new() }
+            Entry { kept, epoch, namespace, key: Vec::new(), value: None }
         });
         (entry.epoch, entry.namespace) = (epoch, namespace);
         (entry.kept.until, entry.kept.head) = (until, head);
         entry.key.clear();
         entry.key.extend_from_slice(key);
-        &mut entry.kept
+        entry.value = None;
+        entry
+    }
+
+    /// The entry of the key if it is of the same topology epoch, and its value if that is short.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn get(
+        &self,
+        token: Token,
+        (namespace, key): (NamespaceId, &[u8]),
+        epoch: u32,
+    ) -> Option<(&Kept, Option<&[u8]>)> {
+        let entry = self
+            .entries
+            .get(token)
+            .filter(|it| it.namespace == namespace && it.key == key && it.epoch == epoch)?;
+        Some((&entry.kept, entry.value.as_ref().map(|(bytes, size)| &bytes[..*size])))
     }
 
     /// Removes and returns the entry of the key, if it is of the same topology epoch.

@@ -236,6 +236,15 @@ pub struct RedisOperationId {
 /// none.
 pub(crate) type QueueNumber = u32;
 
+/// The value of a key as its clients see it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StoredValue<'a> {
+    /// `None` if the key is absent.
+    pub(crate) value: Option<Value<'a>>,
+    /// In milliseconds since 2024-01-01; 0 is never.
+    pub(crate) expiry_ms: u64,
+}
+
 /// Delivers answers. The services use this trait, so that they do not depend on the connections.
 pub(crate) trait Responder {
     /// Sends an answer to its origin.
@@ -257,12 +266,15 @@ pub(crate) trait Responder {
         has_proposals: impl FnOnce(Token) -> bool,
     ) -> Option<Operation<'a>>;
 
-    /// Whether a forwarded write would make the condition of a Redis change fail once more.
-    fn would_starve_change<D: Disk, R: Runtime>(
-        &self,
+    /// Applies the changes behind the write of a Redis queue to a newer value, and returns what to write instead. After
+    /// `None`, the write must not be applied.
+    fn reapply_redis_changes<D: Disk, R: Runtime>(
+        &mut self,
         cx: &Context<D, R>,
-        write: &Operation<'_>,
-    ) -> bool;
+        queue: RedisOperationId,
+        base: StoredValue<'_>,
+        version: Version,
+    ) -> Option<StoredValue<'_>>;
 
     /// Executes another node's request on the cache of Redis scripts. Returns the script that it asks for, if any.
     fn serve_script_request(&mut self, request: &ScriptRequest) -> Option<SharedScript>;

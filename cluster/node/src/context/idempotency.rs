@@ -1,4 +1,4 @@
-//! Idempotency keys for the linearizable writes of Redis commands, whose clients send none.
+//! Idempotency keys for the linearizable writes of Redis commands and of ADD, whose clients send none.
 //!
 //! Two nodes that take themselves for the first replica of a key overrule each other's writes. Only an idempotency key
 //! then shows whether a write was applied. With hedging, that can happen at any time. Before, it happens only after a node
@@ -14,9 +14,11 @@ use crate::timeouts::UNSETTLED_NANOS;
 
 /// Each of these can have a write of the same key under way.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum RedisWriter {
+pub(crate) enum InternalWriter {
     Queue,
     Bypass,
+    /// The first ADD of a round.
+    Add,
     /// A writer that makes only this write, with a number above this fence.
     Single {
         fence: u64,
@@ -47,13 +49,14 @@ impl IdempotencyKeys {
     }
 
     /// The key for a write whose timestamp will be near `time`.
-    pub(crate) fn next(&mut self, writer: RedisWriter, time: WallMicros) -> OnceId {
+    pub(crate) fn next(&mut self, writer: InternalWriter, time: WallMicros) -> OnceId {
         self.last.number = time.0.max(self.last.number + 1);
         let OnceId { client, number } = self.last;
         match writer {
-            RedisWriter::Queue => self.last,
-            RedisWriter::Bypass => OnceId { client: client ^ 1, number },
-            RedisWriter::Single { fence } => {
+            InternalWriter::Queue => self.last,
+            InternalWriter::Bypass => OnceId { client: client ^ 1, number },
+            InternalWriter::Add => OnceId { client: client ^ 2, number },
+            InternalWriter::Single { fence } => {
                 OnceId { client: client ^ number, number: number.max(fence.saturating_add(1)) }
             }
         }
@@ -69,12 +72,12 @@ mod tests {
         let mut keys = IdempotencyKeys::new(1);
         assert!(!keys.is_unsettled(Instant(5)));
         keys.note_peer_change(Instant(5));
-        let numbers =
-            [100, 100, 90, 200].map(|time| keys.next(RedisWriter::Queue, WallMicros(time)).number);
+        let numbers = [100, 100, 90, 200]
+            .map(|time| keys.next(InternalWriter::Queue, WallMicros(time)).number);
         assert_eq!(numbers, [100, 101, 102, 200]);
         assert!(keys.is_unsettled(Instant(6)) && !keys.is_unsettled(Instant(5 + UNSETTLED_NANOS)));
         let [first, second] =
-            [900; 2].map(|fence| keys.next(RedisWriter::Single { fence }, WallMicros(300)));
+            [900; 2].map(|fence| keys.next(InternalWriter::Single { fence }, WallMicros(300)));
         assert!(first.number == 901 && first.client != second.client);
     }
 }

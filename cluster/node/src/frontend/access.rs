@@ -208,6 +208,7 @@ impl Action<'_> {
     pub(super) fn name(self) -> &'static str {
         match self {
             Action::Operation(Operation::Get(_)) => "get",
+            Action::Operation(Operation::Put(put)) if put.delta().is_some() => "add",
             Action::Operation(Operation::Put(_)) => "put",
             Action::Operation(Operation::Delete(_)) => "delete",
             Action::Batch(_) => "batch",
@@ -389,8 +390,12 @@ fn operation_permission(operation: &Operation<'_>) -> u8 {
         Operation::Put(put) => put.options.flags,
         Operation::Delete(delete) => delete.options.flags,
     };
-    // A trace shows the values of the key.
-    if flags.has(OperationFlags::TRACE) { right::WRITE | right::READ } else { right::WRITE }
+    // A trace and the sum of an ADD show the value of the key.
+    if flags.has(OperationFlags::TRACE) || flags.has(OperationFlags::ADD) {
+        right::WRITE | right::READ
+    } else {
+        right::WRITE
+    }
 }
 
 fn check_command(
@@ -647,6 +652,16 @@ mod tests {
             check(&schema, Some(&user), Action::Command(&command))
         };
         assert_eq!([false, true].map(slow), [Ok(()), Err(Denial::NoPermission(Permission::Admin))]);
+    }
+
+    #[test]
+    fn add_needs_both_permissions() {
+        use annulus_net::wire::{Ttl, WriteOptions, operation::Put};
+        let options = WriteOptions { flags: OperationFlags::ADD, ..WriteOptions::default() };
+        let (token, value) = (annulus_engine::model::Token::MIN, b"12345678".into());
+        let add =
+            Put { token, namespace: NamespaceId(0), key: b"k", value, ttl: Ttl::Never, options };
+        assert_eq!(operation_permission(&Operation::Put(add)), right::READ | right::WRITE);
     }
 
     #[test]

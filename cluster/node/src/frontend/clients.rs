@@ -6,6 +6,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Replies, Ticket};
+use annulus_net::wire::fields::Version;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::operation::Operation;
 use annulus_net::wire::response::{Failure, Page};
@@ -14,7 +15,10 @@ use annulus_net::wire::status::Status;
 use crate::commands::error::AdminError;
 use crate::commands::redis::{ScriptRequest, SharedScript};
 use crate::context::Context;
-use crate::context::answer::{Answer, ConnectionKey, Origin, PeerRequest, QueueNumber, Responder};
+use crate::context::answer::{
+    Answer, ConnectionKey, Origin, PeerRequest, QueueNumber, RedisOperationId, Responder,
+    StoredValue,
+};
 use crate::context::timing::{TrackingId, error_of};
 use crate::frontend::Wires;
 use crate::frontend::handler::refusal_of_batch_read;
@@ -25,7 +29,6 @@ use crate::frontend::native::sessions::Session;
 use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::route::receive_from_node;
 use crate::frontend::redis::script_sharing;
-use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
 
 /// The connections and their sockets, which are both needed to answer.
@@ -127,16 +130,14 @@ impl Responder for Clients<'_> {
         )
     }
 
-    #[inline]
-    fn would_starve_change<D: Disk, R: Runtime>(
-        &self,
+    fn reapply_redis_changes<D: Disk, R: Runtime>(
+        &mut self,
         cx: &Context<D, R>,
-        write: &Operation<'_>,
-    ) -> bool {
-        self.connections.redis.queues.is_retrying(write.token(), write.namespace())
- && matches!(write, Operation::Put(put) if put.options.condition == annulus_net::wire::fields::Condition::Always)
- // In other modes, later writes of its connection could overtake it.
- && cx.namespace(write.namespace()).is_ok_and(|it| it.mode == Mode::Linearizable)
+        queue: RedisOperationId,
+        base: StoredValue<'_>,
+        version: Version,
+    ) -> Option<StoredValue<'_>> {
+        self.connections.redis.queues.reapply(cx, queue, base, version)
     }
 
     fn serve_script_request(&mut self, request: &ScriptRequest) -> Option<SharedScript> {

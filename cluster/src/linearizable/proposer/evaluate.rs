@@ -16,14 +16,17 @@ use super::{
 use crate::clock::Moment;
 use crate::linearizable::expiry::ExpiryView;
 use crate::linearizable::once::Earlier;
-use crate::linearizable::{AcceptedState, Head, Version};
+use crate::linearizable::{AcceptedState, Head, Memory, Version};
 use crate::message::Want;
 
 impl KeyOp {
     pub(super) fn evaluate(&mut self, moment: Moment, out: &mut Vec<Step>) {
         match self.phase {
             Phase::Preparing { version, want, .. } if version.0 == Timestamp::ZERO => {
-                self.evaluate_reads(moment, want, out);
+                match self.goal {
+                    Goal::Write(..) => self.evaluate_check(moment, out),
+                    Goal::Read | Goal::Mend(_) => self.evaluate_reads(moment, want, out),
+                }
             }
             Phase::Preparing { version, want, .. } => {
                 self.evaluate_promises(moment, version, want, out);
@@ -112,7 +115,7 @@ impl KeyOp {
 
     /// Limits the wait for the remaining replicas: they may never reply, and a greater ballot may not need
     /// them.
-    fn wait_for_others(&mut self, moment: Moment) {
+    pub(super) fn wait_for_others(&mut self, moment: Moment) {
         if let Phase::Preparing { patience, .. } = &mut self.phase {
             patience.get_or_insert(moment.now.after_nanos(STRAGGLER_WAIT_NANOS));
         }
@@ -120,7 +123,7 @@ impl KeyOp {
 
     /// The replies differ, or the value is not here.
     pub(super) fn settle(&mut self, out: &mut Vec<Step>) {
-        if self.want_whole {
+        if self.want_whole || matches!(self.goal, Goal::Write(..)) {
             return self.draw_ballot(out);
         }
         self.want_whole = true;
@@ -182,15 +185,12 @@ impl KeyOp {
             Goal::Mend(_) => again(Ended::Mended),
             Goal::Read => again(Ended::Read { from, answers }),
             Goal::Write(expect, once) => {
-                match self.voters.iter().position(|it| it.node == from && it.remembers) {
-                    Some(at) => self.memory.copy_from(&self.memories[at]),
-                    None => self.memory.clear(),
-                }
+                self.take_state_of(from, accepted.head);
                 let live = accepted.head.filter(|head| head.is_live(moment.wall));
                 let found = live.map(|head| head.version);
                 let is_fenced = self.goal.is_fenced(&self.memory);
                 let needs_fence = self.is_repeated && expect == Expect::Absent && !is_fenced;
-                match self.earlier(once, accepted.head) {
+                match self.earlier(&self.memory, once, accepted.head) {
                     Earlier::Made(made) => {
                         self.sent = Some(made);
                         if self.is_held(self.needed, &accepted, moment.wall) {
@@ -211,7 +211,10 @@ impl KeyOp {
                         self.fencing = Fencing::Raising;
                         again(Ended::ConditionFalse(found))
                     }
-                    Earlier::Never if expect.holds(accepted.head.as_ref(), moment.wall) => {
+                    Earlier::Never
+                        if expect.holds(accepted.head.as_ref(), moment.wall)
+                            && self.declined != Some(found) =>
+                    {
                         self.base = accepted.head.map(|head| head.version);
                         let then = Ended::Written(version, 0);
                         (Step::ProposeOwn, Proposal { version, then, is_own: true })
@@ -234,9 +237,14 @@ impl KeyOp {
     }
 
     /// Result of an earlier attempt. Without an id it is known only while the key has its record or the one before.
-    fn earlier(&self, once: Option<OnceId>, head: Option<Head>) -> Earlier {
+    pub(super) fn earlier(
+        &self,
+        memory: &Memory,
+        once: Option<OnceId>,
+        head: Option<Head>,
+    ) -> Earlier {
         match (once, self.sent) {
-            (Some(once), _) => self.memory.earlier(once),
+            (Some(once), _) => memory.earlier(once),
             (None, None) => Earlier::Never,
             (None, Some(sent)) if head.is_some_and(|head| head.version == sent) => {
                 Earlier::Made(sent)

@@ -13,6 +13,7 @@ mod linearizable_expiry;
 mod linearizable_failover;
 mod linearizable_one_disk;
 mod linearizable_reads;
+mod linearizable_rounds;
 mod linearizable_writes;
 mod moves;
 pub(crate) mod once;

@@ -14,7 +14,7 @@ use annulus_net::wire::status::{Class, Status};
 
 use crate::context::Context;
 use crate::context::answer::Answer;
-use crate::context::idempotency::RedisWriter;
+use crate::context::idempotency::InternalWriter;
 use crate::metadata::namespaces::Mode;
 
 /// The message for a response that does not fit its request.
@@ -83,7 +83,7 @@ pub(super) fn condition_level<D: Disk, R: Runtime>(
 pub(super) fn idempotency_key<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     namespace: NamespaceId,
-    writer: RedisWriter,
+    writer: InternalWriter,
 ) -> Option<OnceId> {
     if cx.network.topology.is_alone()
         || !is_exact(cx, namespace)

@@ -8,10 +8,13 @@
 //! ```
 //! Normally all changes of a key reach one queue in the cluster (`route.rs`). Correctness does not depend on that: a
 //! write by anyone else makes the condition false. A batch that begins with a plain SET needs no read and no condition.
+//! If this shard proposes the write of a linearizable key, it applies the batch again instead of failing (`reapply.rs`).
 //!
 //! Invariants: a queue has at most one operation in flight. Changes are applied in the order of their arrival. A batch
 //! is applied again only if its write is known to have had no effect. A reply that no write confirms is computed from a
 //! read that began after its change had arrived.
+
+mod reapply;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -31,7 +34,7 @@ use annulus_net::wire::status::Status;
 use crate::context::Context;
 use crate::context::absence::ABSENCE_LEVEL;
 use crate::context::answer::{Answer, Origin, REDIS_QUEUES, RedisOperationId};
-use crate::context::idempotency::RedisWriter;
+use crate::context::idempotency::InternalWriter;
 use crate::context::pause::WAS_PAUSED;
 use crate::context::reply::Target;
 use crate::frontend::entry::RequestHandler;
@@ -193,13 +196,6 @@ impl ChangeQueues {
     #[inline]
     pub(super) fn contains(&self, token: Token, namespace: NamespaceId) -> bool {
         !self.queues.is_empty() && self.queues.contains_key(&(token, namespace))
-    }
-
-    /// Whether the changes of this key are being applied again.
-    #[inline]
-    pub(crate) fn is_retrying(&self, token: Token, namespace: NamespaceId) -> bool {
-        !self.queues.is_empty()
-            && self.queues.get(&(token, namespace)).is_some_and(|it| it.retries > 0)
     }
 
     pub(super) fn next_timeout(&self, now: Instant) -> Option<Instant> {
@@ -382,7 +378,7 @@ struct Queue {
     /// Attempts for the first change that had no effect.
     retries: u32,
     /// That of the next write.
-    writer: RedisWriter,
+    writer: InternalWriter,
     /// The greatest size of the value before or after the current batch, in bytes, and the memory for changing it.
     value_size: usize,
     memory: Charge,
@@ -400,7 +396,7 @@ impl Queue {
             in_flight: None,
             outcome: None,
             retries: 0,
-            writer: RedisWriter::Queue,
+            writer: InternalWriter::Queue,
             value_size: 0,
             memory,
             has_large_replies: false,
@@ -490,7 +486,7 @@ impl Queue {
                     self.finish(count, None, finished);
                 }
                 (_, Some(Outcome::Fenced(fence))) => {
-                    self.writer = RedisWriter::Single { fence };
+                    self.writer = InternalWriter::Single { fence };
                     return Some(self.pause(requests.cx));
                 }
                 (_, Some(Outcome::Conflict)) if self.changes[0].change.yields => {
@@ -674,7 +670,7 @@ impl Queue {
         if size > self.value_size && !self.reserve(requests.cx.memory(), size, line) {
             return Batch::Starved;
         }
-        let writer = std::mem::replace(&mut self.writer, RedisWriter::Queue);
+        let writer = std::mem::replace(&mut self.writer, InternalWriter::Queue);
         let once = idempotency_key(requests.cx, namespace, writer);
         let operation = write.operation(namespace, token, &self.changes[0].change.key, once);
         self.outcome = self.begin(requests, count, &operation);

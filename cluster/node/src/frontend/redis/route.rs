@@ -27,7 +27,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
-use crate::context::idempotency::RedisWriter;
+use crate::context::idempotency::InternalWriter;
 use crate::context::mesh::{REDIS_CHANGE, REDIS_RELAY, overloaded};
 use crate::context::reply::Target;
 use crate::context::timing::Label;
@@ -379,7 +379,7 @@ fn direct_put<'a, D: Disk, R: Runtime>(
     }
     let (value, ttl) = (Value::Whole(value), expiry_ms.map_or(Ttl::Default, Ttl::At));
     let options = WriteOptions {
-        once: idempotency_key(cx, namespace, RedisWriter::Bypass),
+        once: idempotency_key(cx, namespace, InternalWriter::Bypass),
         ..WriteOptions::default()
     };
     Some(Operation::Put(Put { token, namespace, key, value, ttl, options }))

@@ -16,7 +16,7 @@ use annulus_net::wire::response::ValueRef;
 
 use crate::context::Context;
 use crate::context::answer::Answer;
-use crate::context::idempotency::RedisWriter;
+use crate::context::idempotency::InternalWriter;
 use crate::frontend::redis::operation::{
     Expected, UNEXPECTED, Write, condition_level, error_of, get, idempotency_key,
 };
@@ -111,7 +111,7 @@ impl Transfer {
             }
             Stage::WriteTarget(write, _) | Stage::DeleteSource(write) => {
                 assert_ne!(self.from, self.to, "deleting the old key must not delete the new one");
-                let once = idempotency_key(cx, namespace, RedisWriter::Single { fence: 0 });
+                let once = idempotency_key(cx, namespace, InternalWriter::Single { fence: 0 });
                 write.operation(namespace, token, key, once)
             }
         }

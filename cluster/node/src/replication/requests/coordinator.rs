@@ -56,7 +56,7 @@ use crate::replication::requests::gate::Obstacle;
 use crate::replication::requests::levels::{
     defaults, is_conditional, needs_others, requirement_of, scope_of,
 };
-use crate::replication::requests::linearizable::single;
+use crate::replication::requests::linearizable::{derived, single};
 
 /// The status with which a replica refuses a read that was planned with another topology. Reads have no
 /// [`Reason`](annulus_cluster::message::Reason), and earlier releases treat this status like any other refusal.
@@ -288,6 +288,13 @@ impl Replication {
         cx.watched.usage.get_mut().enter(namespace.id);
         if !std::mem::replace(&mut attempt.is_counted, true) {
             cx.watched.hot.note(cx.now, cx.map.partition_bits(), request);
+        }
+
+        if matches!(request, Request::Put(put) if put.delta().is_some())
+            && let Err(failure) = derived::check_add(cx, namespace.mode)
+        {
+            cx.refuse(target, failure);
+            return Ok(());
         }
 
         // 2. Skip the plan on a single node, or share that of an open batch.

@@ -97,10 +97,7 @@ impl Replication {
             },
             Some(Opcode::Get | Opcode::Put | Opcode::Delete) => {
                 match Operation::decode_body(body, &context) {
-                    Ok(it)
-                        if waits(DataRequest::Key(&it))
-                            || (may_wait && clients.would_starve_change(cx, &it)) =>
-                    {
+                    Ok(it) if waits(DataRequest::Key(&it)) => {
                         return Some(wait_nanos(message));
                     }
                     Ok(operation) => {

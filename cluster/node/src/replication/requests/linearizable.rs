@@ -12,6 +12,8 @@
 //! operation.rs     holds the state of an operation
 //! table.rs         finds operations by ID, and by timeout (timers.rs)
 //! queues.rs        orders the operations of each key
+//! rounds.rs        serves a whole queue with one round
+//! derived.rs       computes a write from the value that it replaces
 //! steps.rs         carries out their steps
 //! one_disk.rs      counts the replicas that have not read the key
 //! answer.rs        replies to the client
@@ -31,11 +33,13 @@
 pub(crate) mod answer;
 mod batches;
 pub(crate) mod begin;
+pub(crate) mod derived;
 mod failover;
 pub(crate) mod held;
 mod one_disk;
 mod operation;
 mod queues;
+mod rounds;
 pub(crate) mod serve;
 pub(crate) mod single;
 pub(crate) mod steps;
@@ -50,11 +54,12 @@ use std::rc::Rc;
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Moment;
 use annulus_cluster::linearizable::expiry::Horizon;
-use annulus_cluster::linearizable::{Contents, Ended, Goal, Promises, Recent, Step, Version};
+use annulus_cluster::linearizable::{Contents, Ended, Goal, Promises, Recent, Version};
 use annulus_cluster::message::{KeyResult, Want, WriteResult};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
+use annulus_net::wire::fields::OnceId;
 use annulus_net::wire::status::Status;
 
 use crate::context::admission::WaitStage;
@@ -166,6 +171,10 @@ pub(crate) struct Keys {
     contents: Contents,
     /// Scratch space for a proposal, until the own log has accepted it.
     draft: RecordBuffer,
+    /// The writes in that proposal, with their idempotency keys.
+    included: Vec<(Slot, Option<OnceId>)>,
+    /// Scratch space for a part of a queue.
+    queued: Vec<Slot>,
     /// Scratch space for the proposals of another node's batch, or for the reply to its requests.
     appended: Vec<Waiting>,
     reply: Vec<u8>,
@@ -191,6 +200,8 @@ impl Keys {
             stalls_searched_at: Instant(0),
             contents: Contents::default(),
             draft: RecordBuffer::default(),
+            included: Vec::new(),
+            queued: Vec::new(),
             appended: Vec::new(),
             reply: Vec::new(),
         }
@@ -253,22 +264,6 @@ impl Keys {
         if self.queues.join(self.operations[slot].token, slot) {
             self.take_turn(moment, slot);
         }
-    }
-
-    /// The same before the end of the loop iteration, if that is the operation's next step.
-    #[inline]
-    fn join_queue_at_once(&mut self, moment: Moment, slot: Slot) {
-        if self.operations[slot].pop_step_if(|it| matches!(it, Step::Line)).is_some() {
-            self.join_queue(moment, slot);
-        }
-    }
-
-    /// Starts the first operation in a key's queue, with what its predecessor left in `recent`.
-    fn take_turn(&mut self, moment: Moment, slot: Slot) {
-        let operation = &self.operations[slot];
-        let key = (operation.namespace, operation.key());
-        let kept = self.recent.take_in_place(operation.token, key, operation.epoch);
-        self.operations.drive(slot, |machine, out| machine.leave_queue(moment, kept, out));
     }
 
     /// A replica has replied.
@@ -368,7 +363,11 @@ impl Keys {
             failover::pass_on(cx, forwards, operation);
         }
         answer::answer(cx, operation, ended, clients);
-        let next = self.queues.leave(operation.token, slot);
+        let token = operation.token;
+        if operation.serves_up_to > 0 && self.queues.has_next(slot) {
+            self.serve_queue(cx, slot, ended, clients);
+        }
+        let next = self.queues.leave(token, slot);
         self.operations.remove(slot);
         if let Some(next) = next {
             self.take_turn(cx.moment(), next);

@@ -16,6 +16,7 @@ use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::reply::{ReadKey, failure_of, with_client_record};
 use crate::context::writes::WriteSample;
 use crate::replication::replica::voting;
+use crate::replication::requests::linearizable::derived::Derived;
 use crate::replication::requests::linearizable::operation::Operation;
 
 /// The result of a read.
@@ -84,7 +85,7 @@ pub(super) fn answer<D: Disk, R: Runtime>(
     ended: Ended,
     clients: &mut impl Responder,
 ) {
-    // It is a repair, or was passed to another replica.
+    // It is a repair, was passed to another replica, or was answered from the record of an earlier operation.
     let Some(origin) = operation.origin.take() else { return };
     let trace = operation.trace.take().map_or_else(String::new, |trace| trace.end(cx.now));
     let trace = trace.as_bytes();
@@ -102,8 +103,22 @@ pub(super) fn answer<D: Disk, R: Runtime>(
             let is_put = operation.write.is_some_and(|write| write.is_put);
             let bytes = operation.request.len();
             cx.count_write(WriteSample { began: operation.began, bytes, count: 1, is_put });
-            let info = write_info(cx, version, acks, trace);
+            let (version, sum) =
+                operation.inclusion(version).map_or((version, None), |it| (it.version, it.sum));
+            debug_assert_eq!(
+                sum.is_some(),
+                operation.sum().is_some(),
+                "only its own proposals apply an ADD"
+            );
+            let sum = sum.map(i64::to_le_bytes);
+            let info = WriteInfo {
+                context: sum.as_slice().as_flattened(),
+                ..write_info(cx, version, acks, trace)
+            };
             clients.answer(cx, origin, &Answer::Written(info));
+        }
+        Ended::ConditionFalse(_) if let Some(Derived::Add(add)) = operation.derived => {
+            clients.answer(cx, origin, &Answer::Failure(add.refusal()));
         }
         Ended::ConditionFalse(found) => {
             let (timestamp, dot) = found.unwrap_or_default();

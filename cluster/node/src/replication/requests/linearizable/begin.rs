@@ -16,7 +16,7 @@ use annulus_net::wire::operation::{Delete, Operation as Request, Put};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::Origin;
+use crate::context::answer::{Origin, REDIS_QUEUES};
 use crate::context::local::ResolvedOperation;
 use crate::context::reply::Target;
 use crate::context::timing::Label;
@@ -28,6 +28,7 @@ use crate::replication::ids::WriteId;
 use crate::replication::replica::{Replica, basis};
 use crate::replication::requests::levels::defaults;
 use crate::replication::requests::linearizable::batches::Leader;
+use crate::replication::requests::linearizable::derived::{Derived, Increment};
 use crate::replication::requests::linearizable::operation::Write;
 use crate::replication::requests::linearizable::table::INDEX_LEN;
 use crate::replication::requests::linearizable::{Begun, Keys};
@@ -109,9 +110,9 @@ impl Keys {
         }
         let Some(target) = target else { return };
         let origin = cx.timings.defer(target, Stage::Replicas, Label::of(request));
-        let id = self.begin(cx, replica, &begun, flags, deadline, Some(origin));
+        self.begin(cx, replica, &begun, flags, deadline, Some(origin));
         if write.is_some() {
-            self.write_batches.lead(cx, id);
+            self.write_batches.lead(cx);
         }
     }
 
@@ -125,7 +126,18 @@ impl Keys {
         deadline: Instant,
         origin: Option<Origin>,
     ) -> u64 {
-        let Begun { token, goal, needed, .. } = *begun;
+        let Begun { token, needed, .. } = *begun;
+        let (goal, derived) = match (begun.goal, begun.write, &origin) {
+            (goal, Some(write), _) if flags.has(OperationFlags::ADD) => {
+                (goal, Some(Derived::Add(Increment::new(begun.value, write.expiry_ms))))
+            }
+            (Goal::Write(expect, once), _, Some(Origin::Redis(REDIS_QUEUES, _)))
+                if expect != Expect::Always =>
+            {
+                (Goal::Write(Expect::Always, once), Some(Derived::Changes(expect)))
+            }
+            (goal, ..) => (goal, None),
+        };
         let (now, topology) = (cx.now, &cx.network.topology);
         let (own, partition) = (topology.own(), token.partition(cx.map.partition_bits()));
         let is_read = matches!(goal, Goal::Read);
@@ -138,7 +150,7 @@ impl Keys {
             matches!(goal, Goal::Mend(_)),
             "exactly the repairs have no client"
         );
-        operation.origin = origin;
+        (operation.origin, operation.derived) = (origin, derived);
         (operation.own, operation.epoch, operation.began) =
             (own, topology.generation(), begun.followed_since.unwrap_or(now));
         (operation.token, operation.namespace) = (token, begun.namespace);
@@ -162,7 +174,10 @@ impl Keys {
                 operation.basis =
                     basis::take(cx, &replica.tracking).filter(|_| begun.followed_since.is_none());
             }
-            None => (operation.as_of, operation.basis) = (Timestamp::ZERO, None),
+            None => {
+                (operation.as_of, operation.basis) =
+                    (Timestamp::ZERO, basis::take(cx, &replica.tracking))
+            }
         }
         // So that different nodes wait for different times.
         let seed = id.rotate_left(32) ^ u64::from(own.0);
@@ -193,9 +208,11 @@ impl Keys {
             Some((others, hedge_at)) => machine.begin_read(&others, hedge_at, out),
             None => machine.begin(out),
         });
-        // A later write that bypasses the protocol must find this one in the queue.
-        if topology.is_alone() && begun.followed_since.is_none() {
-            self.join_queue_at_once(cx.moment(), slot);
+        // Later writes must find this one in the queue, and a round that proposes in this iteration should include it.
+        if begun.followed_since.is_none()
+            && operation.pop_step_if(|it| matches!(it, Step::Line)).is_some()
+        {
+            self.join_queue(cx.moment(), slot);
         }
         // A read sends its requests at once, so that a large value is charged before the next read is admitted.
         let is_request = |step: &Step| is_read && matches!(step, Step::Ask { .. });

@@ -25,6 +25,7 @@ use crate::health::abilities::{STORES, TIMELY, UNSTALLED};
 use crate::replication::forward::{ForwardRequest, Forwards, Route};
 use crate::replication::replica::Replica;
 use crate::replication::requests::linearizable::Keys;
+use crate::replication::requests::linearizable::derived::Derived;
 use crate::replication::requests::linearizable::operation::Operation;
 use crate::timeouts::{LOG_LATE_NANOS_MIN, LONG_PAUSE_NANOS_MIN, STALLED_NANOS, SWEEP_NANOS};
 
@@ -137,13 +138,20 @@ fn request_of(operation: &Operation) -> Request<'_> {
             flags,
         });
     };
+    let (expect, flags, value, expiry_ms) = match &operation.derived {
+        None => (expect, flags, value, write.expiry_ms),
+        Some(Derived::Changes(expect)) => (*expect, flags, value, write.expiry_ms),
+        Some(Derived::Add(add)) => {
+            (expect, flags.with(OperationFlags::ADD), &add.delta[..], add.expiry_ms)
+        }
+    };
     let condition = match expect {
         Expect::Always => Condition::Always,
         Expect::Absent => Condition::IfAbsent,
         Expect::Version((timestamp, dot)) => Condition::IfVersion(Version { timestamp, dot }),
     };
     let options = WriteOptions { level, condition, once, flags, ..WriteOptions::default() };
-    let ttl = if write.expiry_ms == 0 { Ttl::Never } else { Ttl::At(write.expiry_ms) };
+    let ttl = if expiry_ms == 0 { Ttl::Never } else { Ttl::At(expiry_ms) };
     match write.is_put {
         true => {
             Request::Put(Put { token, namespace, key, value: Value::Whole(value), ttl, options })

@@ -6,17 +6,22 @@
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::Basis;
 use annulus_cluster::coordinator::Moment;
-use annulus_cluster::linearizable::{Contents, Ended, Goal, KeyOp, Memory, Step, Version, value};
+use annulus_cluster::linearizable::{
+    Contents, Ended, Expect, Goal, KeyOp, Memory, Step, Version, value,
+};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Charge, Purpose};
+use smallvec::SmallVec;
 
 use crate::context::Context;
 use crate::context::answer::{Origin, REDIS_QUEUES};
 use crate::context::memory::UNCHARGED_VALUE_SIZE;
 use crate::context::trace::{self, Subject, Trace};
+use crate::replication::requests::linearizable::derived::Derived;
+use crate::replication::requests::linearizable::rounds::Inclusion;
 use crate::timeouts::RESUMING_NANOS_MAX;
 
 /// Largest buffer that is kept for the next operation, in bytes.
@@ -91,6 +96,16 @@ pub(super) struct Operation {
     pub(super) request: Vec<u8>,
     pub(super) key_size: usize,
     pub(super) write: Option<Write>,
+    pub(super) derived: Option<Derived>,
+    /// The short value that the previous write of the key has left.
+    pub(super) kept_value: Option<SmallVec<[u8; 24]>>,
+    /// Operations with greater IDs have arrived too late for its round; 0 until it is the first in its queue.
+    pub(super) serves_up_to: u64,
+    /// Its proposal that has riders.
+    pub(super) shared: Option<Version>,
+    pub(super) inclusions: SmallVec<[Inclusion; 1]>,
+    /// A later write has taken its turn, which happens at most once.
+    pub(super) is_overtaken: bool,
     pub(super) version_only: bool,
     /// A read that began with a bare majority.
     pub(super) has_spares: bool,
@@ -112,6 +127,8 @@ pub(super) struct Operation {
     pub(super) until: Timestamp,
     /// The full records that this replica and the others returned, if the operation may need them.
     own_record: RecordBuffer,
+    /// Otherwise only the header of the own record was kept.
+    has_own_value: bool,
     other_records: Vec<(NodeId, RecordBuffer)>,
     /// The memory of those records, including the ones that are still to come.
     records_memory: Charge,
@@ -143,6 +160,12 @@ impl Operation {
             request: Vec::new(),
             key_size: 0,
             write: None,
+            derived: None,
+            kept_value: None,
+            serves_up_to: 0,
+            shared: None,
+            inclusions: SmallVec::new(),
+            is_overtaken: false,
             version_only: false,
             has_spares: false,
             epoch: 0,
@@ -155,6 +178,7 @@ impl Operation {
             proposal: RecordBuffer::default(),
             until: Timestamp::ZERO,
             own_record: RecordBuffer::default(),
+            has_own_value: false,
             other_records: Vec::new(),
             records_memory: Charge::default(),
             log_refusal: None,
@@ -170,6 +194,8 @@ impl Operation {
         debug_assert!(self.origin.is_none() && !self.has_steps(), "its end is its last step");
         (self.is_ready, self.due, self.trace, self.log_refusal) = (false, None, None, None);
         (self.has_met_busy, self.has_met_restart, self.has_read_failed) = (false, false, false);
+        (self.serves_up_to, self.shared, self.is_overtaken) = (0, None, false);
+        self.inclusions = SmallVec::new();
         recycle(&mut self.request);
         self.proposal.clear();
         self.own_record.clear();
@@ -180,6 +206,12 @@ impl Operation {
     #[inline]
     pub(super) fn key(&self) -> &[u8] {
         &self.request[..self.key_size]
+    }
+
+    /// The value to write.
+    #[inline]
+    pub(super) fn value(&self) -> &[u8] {
+        &self.request[self.key_size..]
     }
 
     /// Whether it is the read of a Redis change, whose write reads the key again.
@@ -253,35 +285,61 @@ impl Operation {
         self.record(&self.other_records.iter().find(|(from, _)| *from == node)?.1)
     }
 
-    /// Builds the proposal in `out`: the client's write, or the record of the replica `same` once more. `memory` is
-    /// scratch space.
-    pub(super) fn build_proposal(
+    /// Whether that record includes the client's value.
+    pub(super) fn has_value_of(&self, node: NodeId) -> bool {
+        if node == self.own { self.has_own_value } else { self.machine.needs_records() }
+    }
+
+    /// A write without a condition needs no record, unless it has to propose that record again.
+    #[inline]
+    fn keeps_record_of(&self, node: NodeId) -> bool {
+        let is_blind =
+            self.derived.is_none() && matches!(self.machine.goal(), Goal::Write(Expect::Always, _));
+        self.machine.needs_records() || (node == self.own && !is_blind)
+    }
+
+    /// If it was kept: the chosen record with which the operation has ended, and whether that includes the value. It is the
+    /// proposal, or else the record of the replica `from`.
+    pub(super) fn chosen_record(
+        &self,
+        from: Option<NodeId>,
+    ) -> Option<(Option<RecordRef<'_>>, bool)> {
+        if self.machine.is_accepted() {
+            return Some((self.record(&self.proposal), true));
+        }
+        from.filter(|it| self.keeps_record_of(*it))
+            .map(|from| (self.returned_by(from), self.has_value_of(from)))
+    }
+
+    /// Builds the record of the client's write in `out`.
+    pub(super) fn build_write(&self, version: Version, memory: &Memory, out: &mut RecordBuffer) {
+        let Write { is_put, expiry_ms } = self.write.expect("it is a write");
+        let (kind, expiry_ms) = value::store_into(
+            is_put.then(|| self.value()),
+            expiry_ms,
+            version,
+            memory,
+            &mut out.value,
+        );
+        out.fields = Some(RecordFields { kind, incarnation: 0, version, expiry_ms });
+    }
+
+    /// Builds the record of a replica once more in `out`, perhaps with a higher fence.
+    pub(super) fn build_again(
         &self,
         version: Version,
-        same: Option<NodeId>,
-        memory: &mut Memory,
+        of: NodeId,
+        fence: Option<u64>,
         out: &mut RecordBuffer,
     ) {
-        out.value.clear();
-        let (kind, expiry_ms) = match (same, same.and_then(|of| self.returned_by(of)), self.write) {
-            (Some(_), Some(returned), _) if let Some(number) = self.machine.proposed_refusal() => {
-                let expiry_ms;
-                (out.value, expiry_ms) = value::with_refusal(&returned, number, version.0);
-                (Kind::Put, expiry_ms)
+        let (kind, expiry_ms);
+        (kind, (out.value, expiry_ms)) = match (self.returned_by(of), fence) {
+            (None, _) => (Kind::Delete, (Vec::new(), 0)),
+            (Some(it), Some(fence)) => (Kind::Put, value::with_refusal(&it, fence, version.0)),
+            (Some(it), None) if self.machine.proposes_expiry() => {
+                (it.kind, (value::expired(&it), it.expiry_ms))
             }
-            (Some(_), Some(returned), _) => {
-                out.value = match self.machine.proposes_expiry() {
-                    true => value::expired(&returned),
-                    false => value::again(&returned),
-                };
-                (returned.kind, returned.expiry_ms)
-            }
-            (None, _, Some(Write { is_put, expiry_ms })) => {
-                self.machine.memory_into(version, memory);
-                let value = is_put.then(|| &self.request[self.key_size..]);
-                value::store_into(value, expiry_ms, version, memory, &mut out.value)
-            }
-            _ => (Kind::Delete, 0),
+            (Some(it), None) => (it.kind, (value::again(&it), it.expiry_ms)),
         };
         out.fields = Some(RecordFields { kind, incarnation: 0, version, expiry_ms });
     }
@@ -303,13 +361,12 @@ impl Operation {
         });
         let reply = (contents, whole.is_some());
         let is_new = self.machine.take_reply(moment, from, ballot, reply, &mut self.steps);
-        let needs_records = self.machine.needs_records();
-        // A write needs no record, unless it has to propose that record again.
-        let Some(record) = whole.filter(|_| is_new && (needs_records || self.write.is_none()))
-        else {
-            return 0;
-        };
+        let Some(record) = whole.filter(|_| is_new && self.keeps_record_of(from)) else { return 0 };
+        let is_large = record.is_some_and(|it| it.value.len() > BUFFER_SIZE_MAX);
+        let has_value = self.machine.needs_records()
+            || !(self.version_only || (self.write.is_some() && is_large));
         let buffer = if from == self.own {
+            self.has_own_value = has_value;
             &mut self.own_record
         } else {
             self.other_records.retain(|(node, _)| *node != from);
@@ -317,7 +374,7 @@ impl Operation {
             &mut self.other_records.last_mut().expect("just pushed").1
         };
         match record {
-            Some(record) if self.version_only && !needs_records => {
+            Some(record) if !has_value => {
                 buffer.set(Some(&value::header_only(record, &mut Vec::new())));
             }
             _ => buffer.set(record),

@@ -37,7 +37,20 @@ impl KeyQueues {
     /// Whether another operation waits behind this one.
     #[inline]
     pub(super) fn has_next(&self, slot: Slot) -> bool {
-        matches!(self.links.get(slot.index()), Some(Some(Link { after: Some(_), .. })))
+        self.next(slot).is_some()
+    }
+
+    #[inline]
+    pub(super) fn next(&self, slot: Slot) -> Option<Slot> {
+        self.links.get(slot.index())?.as_ref()?.after
+    }
+
+    /// Moves an operation ahead of the first one in its queue.
+    pub(super) fn move_before(&mut self, token: Token, slot: Slot, first: Slot) {
+        self.leave(token, slot);
+        assert!(self.link(first).before.replace(slot).is_none(), "it was the first");
+        self.links[slot.index()] = Some(Link { before: None, after: Some(first) });
+        self.waiting += 1;
     }
 
     pub(super) fn is_empty(&self) -> bool {

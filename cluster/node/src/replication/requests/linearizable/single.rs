@@ -28,7 +28,7 @@ use crate::replication::requests::linearizable::Keys;
 const BUFFER_SIZE_MAX: usize = 64 << 10;
 /// Requests with one of these flags are left to the protocol.
 const PROTOCOL_FLAGS: OperationFlags =
-    OperationFlags(OperationFlags::TRACE.0 | OperationFlags::SLOPPY.0);
+    OperationFlags(OperationFlags::TRACE.0 | OperationFlags::SLOPPY.0 | OperationFlags::ADD.0);
 
 /// What a single node must know to bypass the protocol.
 pub(super) struct SingleNode {

@@ -24,6 +24,7 @@ use crate::context::trace::Subject;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::replication::forward::Forwards;
 use crate::replication::replica::{Replica, basis};
+use crate::replication::requests::linearizable::rounds::RIDERS_MAX;
 use crate::replication::requests::linearizable::{Begun, Keys, Repair, Resend, Slot};
 use crate::timeouts::{KEY_REPAIR_NANOS, PROMISED_US};
 
@@ -169,8 +170,8 @@ impl Keys {
                 Step::Line => self.join_queue(cx.moment(), slot),
                 Step::Ballot => self.draw_version(cx, replica, slot),
                 Step::Void => self.void_version(cx, slot),
-                Step::ProposeOwn => self.propose_record(cx, slot, None),
-                Step::ProposeSame(of) => self.propose_record(cx, slot, Some(of)),
+                Step::ProposeOwn => self.propose_record(cx, slot, None, clients),
+                Step::ProposeSame(of) => self.propose_record(cx, slot, Some(of), clients),
                 Step::Accept(to) => self.send_accept(cx, slot, to),
                 Step::Observe(seen) => {
                     // A timestamp too far ahead is passed when this clock has reached it.
@@ -191,7 +192,11 @@ impl Keys {
         ballot: Timestamp,
         want: Want,
     ) {
-        let operation = &mut self.operations[slot];
+        let (last_id, operation) = (self.operations.last_id(), &mut self.operations[slot]);
+        // The first operation of a queue sends all requests of a round at once.
+        if operation.serves_up_to > 0 {
+            operation.serves_up_to = last_id;
+        }
         let what = if ballot == Timestamp::ZERO { Subject::State } else { Subject::Promise };
         operation.note(|trace| trace.request_sent(cx.now, to, what));
         let (id, epoch) = (operation.id, operation.epoch);
@@ -236,6 +241,7 @@ impl Keys {
             self.operations.renumber(slot);
             self.repairing.extend(repair.map(|it| (self.operations[slot].id, it)));
         }
+        self.operations[slot].serves_up_to = self.operations.last_id();
         let (wall, operation) = (cx.wall, &mut self.operations[slot]);
         if operation.write.is_some() && cx.pauses().has_interrupted(operation.began, cx.now) {
             // Its client may have given up before the deadline, and written the key through another node.
@@ -243,7 +249,12 @@ impl Keys {
             return operation.drive(|machine, out| machine.handle_timeout(timeout, out));
         }
         operation.basis = basis::take(cx, &replica.tracking);
-        let drawn = cx.store.reserve_version(operation.token, wall).and_then(|version| {
+        self.recent.take_in_place(
+            operation.token,
+            (operation.namespace, operation.key()),
+            operation.epoch,
+        );
+        let drawn = cx.store.reserve_span(operation.token, RIDERS_MAX, wall).and_then(|version| {
             operation.version = Some(version);
             Ok((version, cx.store.ceiling_above(version.0, wall)?))
         });
@@ -271,12 +282,13 @@ impl Keys {
         }
     }
 
-    /// Appends the client's write, or a record that a replica returned, if the promise still holds here.
+    /// Appends the queued writes, or a record that a replica returned, if the promise still holds here.
     fn propose_record<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         slot: Slot,
         same: Option<NodeId>,
+        clients: &mut impl Responder,
     ) {
         let (moment, wall) = (cx.moment(), cx.runtime.stamping(cx.wall));
         let operation = &mut self.operations[slot];
@@ -286,15 +298,40 @@ impl Keys {
             // After a long pause of the node, its deadline has passed in this iteration.
             return;
         }
-        operation.build_proposal(version, same, &mut self.contents.memory, &mut self.draft);
-        let record = operation.record(&self.draft).expect("a proposal is a record");
+        self.included.clear();
+        match same {
+            Some(of) => {
+                let fence = self.fence_to_store(slot, version.0);
+                self.operations[slot].build_again(version, of, fence, &mut self.draft);
+            }
+            None if self.derive_first(cx, slot, clients) => {
+                self.gather_writes(cx, slot, version, clients);
+                self.draft_writes(version);
+            }
+            None => return,
+        }
+        let operation = &self.operations[slot];
         // Writes that use the promise do not extend it, so that other proposers get their turn.
         let until = operation.machine.promised_until().unwrap_or_else(|| {
             reserved_until(version.0, operation.machine.base(), self.queues.has_next(slot), wall)
         });
-        let lsn = match append_proposal(cx, &self.promises, operation.epoch, &record, until, wall) {
-            Ok(lsn) => lsn,
+        let append = |keys: &Keys| {
+            let operation = &keys.operations[slot];
+            let record = operation.record(&keys.draft).expect("a proposal is a record");
+            let lsn = append_proposal(cx, &keys.promises, operation.epoch, &record, until, wall)?;
+            Ok((lsn, WriteSample::of_record(cx.now, &record)))
+        };
+        let mut appended = append(self);
+        if self.included.len() > 1 && matches!(appended, Err(NotAppended::Log(_))) {
+            // For example, a full disk still accepts the first write if that is a delete.
+            self.included.truncate(1);
+            self.draft_writes(version);
+            appended = append(self);
+        }
+        let (lsn, sample) = match appended {
+            Ok(appended) => appended,
             Err(reason) => {
+                let operation = &mut self.operations[slot];
                 self.draft.clear();
                 let is_overruled = matches!(reason, NotAppended::Overruled);
                 if let NotAppended::Log(error) = reason {
@@ -304,7 +341,9 @@ impl Keys {
                 return operation.drive(|it, out| it.not_proposed(moment, is_overruled, out));
             }
         };
-        let sample = WriteSample::of_record(cx.now, &record);
+        self.note_included(slot, version);
+        self.operations[slot].serves_up_to = self.operations.last_id();
+        let operation = &mut self.operations[slot];
         (operation.version, operation.until) = (None, until);
         std::mem::swap(&mut operation.proposal, &mut self.draft);
         self.draft.clear();

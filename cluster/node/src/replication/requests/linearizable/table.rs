@@ -63,6 +63,19 @@ impl OperationTable {
         (self.slots.get(slot.index())?.id == id).then_some(slot)
     }
 
+    /// Operations that begin from now on have greater IDs.
+    #[inline]
+    pub(super) fn last_id(&self) -> u64 {
+        self.last_id
+    }
+
+    /// Two different operations.
+    pub(super) fn pair(&mut self, one: Slot, other: Slot) -> (&Operation, &mut Operation) {
+        let [one, other] =
+            self.slots.get_disjoint_mut([one.index(), other.index()]).expect("the slots differ");
+        (one, other)
+    }
+
     /// The slots of all operations.
     pub(super) fn occupied(&self) -> Vec<Slot> {
         let slots = (0..).map(Slot).zip(&self.slots);

@@ -130,8 +130,8 @@ fn label(write: Write, namespace: NamespaceId, key: &[u8]) -> Label {
 /// The batches of writes of a shard.
 #[derive(Debug, Default)]
 pub(super) struct WriteBatches {
-    /// The ID of the latest write of this loop iteration that is an operation. Later writes may follow it.
-    leader: Option<u64>,
+    /// A write of this loop iteration is an operation. Later writes may follow it.
+    has_leader: bool,
     /// No further write joins a batch in this loop iteration.
     is_closed: bool,
     open: Vec<Batch>,
@@ -158,10 +158,10 @@ impl WriteBatches {
         self.due
     }
 
-    /// A write has begun as the operation `id`.
+    /// A write has begun as an operation.
     #[inline]
-    pub(super) fn lead<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, id: u64) {
-        self.leader = (cx.schema.level() >= BATCH_LEVEL).then_some(id);
+    pub(super) fn lead<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) {
+        self.has_leader = cx.schema.level() >= BATCH_LEVEL;
     }
 
     /// The origin of the timed write of the batch that owns this ID.
@@ -354,13 +354,11 @@ impl Keys {
         flags: OperationFlags,
     ) -> Option<()> {
         let Begun { token, namespace, key, ref goal, .. } = *begun;
-        // Otherwise this write could overtake the leader.
-        if let Some(slot) = self.operations.find(self.write_batches.leader?) {
-            self.join_queue_at_once(cx.moment(), slot);
-        }
-        if self.write_batches.is_closed
+        if !self.write_batches.has_leader
+            || self.write_batches.is_closed
             || begun.needed > 0
             || flags.has(OperationFlags::TRACE)
+            || flags.has(OperationFlags::ADD)
 // A write that leaves its batch keeps no flags.
 || (flags.has(OperationFlags::REPEATED) && matches!(goal, Goal::Write(Expect::Absent, _)))
             || key.len() + begun.value.len() > FOLLOWER_BYTES_MAX

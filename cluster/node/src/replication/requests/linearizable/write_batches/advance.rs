@@ -70,7 +70,7 @@ impl Keys {
         replica: &Replica,
         clients: &mut impl Responder,
     ) -> bool {
-        (self.write_batches.leader, self.write_batches.is_closed) = (None, false);
+        (self.write_batches.has_leader, self.write_batches.is_closed) = (false, false);
         let is_due = self.write_batches.due.is_some_and(|due| due <= cx.now);
         if is_due {
             self.request_promises(cx);

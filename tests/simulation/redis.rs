@@ -83,6 +83,17 @@ fn counters_locks_and_transactions_are_exact_under_node_faults() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn increments_of_both_protocols_are_exact_under_node_faults() {
+    let calls = feature_seeds("increments")
+        .flat_map(|seed| run(&RedisScenario::draw_with_increments(seed)));
+    let adds: Vec<Call> = calls.filter(|it| it.operation == Operation::Add).collect();
+    let answered = adds.iter().filter(|it| it.is_answered()).count();
+    let uncertain = adds.iter().filter(|it| it.outcome == Outcome::Uncertain).count();
+    assert!(answered >= 300 && uncertain >= 10, "{answered} answered, {uncertain} uncertain");
+}
+
+#[test]
 fn wrong_clock_of_one_node_fails_no_change_on_the_others() {
     for mode in [Mode::Linearizable, Mode::Lww] {
         let mut options = RedisOptions::default();

@@ -52,6 +52,8 @@ pub enum Operation {
     Read,
     /// `INCR`: alone, in a transaction or in a script.
     Increment,
+    /// ADD of 1, by a native client.
+    Add,
     /// `APPEND` of its tag.
     Append,
     /// `MULTI`, `SET`, `EXEC`: stores a list that was read after `WATCH`, followed by its tag.

@@ -53,10 +53,21 @@ impl RedisScenario {
             others_durability: is_mixed.then_some(Durability::Periodic { window_ms: 1_000 }),
             request_timeout_ms: [200, 1_000, 10_000][rng.index(3)].max(timeout_ms_min),
             clients: u32::try_from(clients).expect("a few"),
+            adders: 0,
             keys: rng.between(1, 3),
             pause_nanos_max: 2 * cluster.nanos * clients / pipelines,
         };
         RedisScenario { cluster, redis }
+    }
+
+    /// The same with native clients that increment the only counter, and with frequent flushes in some seeds.
+    #[must_use]
+    pub fn draw_with_increments(seed: u64) -> RedisScenario {
+        let mut scenario = RedisScenario::draw(seed);
+        (scenario.redis.adders, scenario.redis.keys) = (8, 1);
+        scenario.cluster.options.finalized = true;
+        scenario.cluster.flushes = 10 * (seed % 3);
+        scenario
     }
 
     /// Runs the scenario, and returns the calls of its clients.

@@ -38,6 +38,7 @@ pub const SCENARIOS: &[Scenario] = &[
     cluster("order", ClusterScenario::draw_with_bursts, 0..40),
     cluster("pipelines", ClusterScenario::draw_with_pipelines, 0..0),
     cluster("locks", ClusterScenario::draw_locks, 0..0),
+    cluster("busy-keys", ClusterScenario::draw_busy_keys, 0..0),
     cluster("hedges", ClusterScenario::draw_with_hedges, 0..24),
     cluster("batches", ClusterScenario::draw_with_batches, 0..8),
     cluster("register-batches", ClusterScenario::draw_with_register_batches, 0..3),
@@ -60,6 +61,7 @@ pub const SCENARIOS: &[Scenario] = &[
     cluster("backups", ClusterScenario::draw_with_backups, 0..0),
     cluster("archives", ClusterScenario::draw_with_archive, 8..28),
     other("redis", run_redis, 0..16),
+    other("increments", run_increments, 0..8),
     other("items", run_items, 0..10),
     Scenario {
         name: "feed",
@@ -236,6 +238,12 @@ fn run_availability(seed: u64) {
 
 fn run_redis(seed: u64) {
     if let Err(found) = RedisScenario::draw(seed).run() {
+        panic!("{found}");
+    }
+}
+
+fn run_increments(seed: u64) {
+    if let Err(found) = RedisScenario::draw_with_increments(seed).run() {
         panic!("{found}");
     }
 }

@@ -12,7 +12,7 @@ use annulus_engine::model::items::{item_key, split_item_key};
 use annulus_engine::model::{Kind, Record, Token, TokenRange, WallMicros};
 use annulus_net::changes_reader::{ChangesReader, Until};
 use annulus_net::wire::changes::Watermark;
-use annulus_net::wire::fields::Condition;
+use annulus_net::wire::fields::{Condition, OperationFlags};
 use annulus_net::wire::operation::Get;
 use annulus_net::wire::range::Selection;
 use annulus_net::wire::request::Outgoing;
@@ -104,6 +104,7 @@ pub(super) const ROWS: &[Row] = &[
     client!("keys-lww", Quorum, LWW_KEYS, single_keys),
     client!("keys-siblings", Quorum, SIBLING_KEYS, single_keys),
     client!("keys-linearizable", Majority, REGISTER_KEYS, single_keys),
+    client!("increments", Majority, REGISTER_KEYS, increments),
     client!("batches-lww", Quorum, LWW_KEYS, batches),
     client!("batches-siblings", Quorum, SIBLING_KEYS, batches),
     client!("batches-linearizable", Majority, REGISTER_KEYS, batches),
@@ -295,6 +296,18 @@ async fn conditions(session: &mut Session) -> Outcome {
         if_version.push(put(session, number, Condition::IfVersion(version)));
     }
     expect_status("put if version", &session.each(&if_version).await?, Status::OK)
+}
+
+async fn increments(mut session: Session, _: Before) -> Outcome {
+    let (keys, delta) = (keys("counter", KEYS), 5i64.to_le_bytes());
+    let options = WriteOptions { flags: OperationFlags::ADD, ..WriteOptions::default() };
+    let adds: Vec<_> = keys.iter().map(|key| session.write(key, Some(&delta), options)).collect();
+    for sum in [5, 10, 15] {
+        for reply in session.each(&adds).await? {
+            expect("add", decode_write(&reply.body)?.sum()?, sum)?;
+        }
+    }
+    Ok(())
 }
 
 async fn batches(mut session: Session, _: Before) -> Outcome {

@@ -12,7 +12,7 @@ use annulus_engine::model::{NamespaceId, Token};
 use annulus_net::client_connection::{ClientConnection, Event, Unsent};
 use annulus_net::wire::codec::Malformed;
 use annulus_net::wire::fields::OperationFlags;
-use annulus_net::wire::hello::{FEATURE_ITEMS, Hello, Mode};
+use annulus_net::wire::hello::{FEATURE_ADD, FEATURE_ITEMS, Hello, Mode};
 use annulus_net::wire::operation::Get;
 use annulus_net::wire::request::{Admin, Outgoing};
 use annulus_net::wire::response::{ReadReply, decode_batch, decode_failure};
@@ -245,7 +245,7 @@ impl Session {
     async fn connect(&self, node: u32) -> Outcome<(Socket, ClientConnection)> {
         let (socket, mut out) = (self.scripted.connect(node, Protocol::Native), Vec::new());
         let credential = &users::login(self.user).credential();
-        let hello = Hello { features: FEATURE_ITEMS, credential, ..Hello::default() };
+        let hello = Hello { features: FEATURE_ADD | FEATURE_ITEMS, credential, ..Hello::default() };
         let deadline = self.scripted.now().after_nanos(SECOND);
         let (mut wire, mut is_open) = (ClientConnection::new(&hello, deadline, &mut out), false);
         socket.send(out);

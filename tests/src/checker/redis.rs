@@ -115,13 +115,17 @@ impl<'a> KeyHistory<'a, '_> {
     fn check_counter(&mut self) {
         let mut returned = BTreeMap::new();
         for (call, value) in self.with_size() {
-            if call.1.operation == Operation::Increment
+            if matches!(call.1.operation, Operation::Increment | Operation::Add)
                 && let Some(other) = returned.insert(value, call)
             {
                 self.report("counter", "two increments returned one value", &[other, call]);
             }
             let may_count = |(_, it): &Tagged<'_>| it.may_be_applied() && it.sent <= call.1.replied;
-            let value_max = self.all(Operation::Increment).filter(may_count).count();
+            let value_max = self
+                .all(Operation::Increment)
+                .chain(self.all(Operation::Add))
+                .filter(may_count)
+                .count();
             if value > value_max {
                 let what = format!("at most {value_max} increments can have been applied");
                 self.report("counter", &what, &[call]);

@@ -13,7 +13,7 @@ use super::client::ClientAction;
 use super::hedging::is_hedging;
 use super::host::{Change, node_id};
 use super::items::is_item_client;
-use super::redis::is_redis;
+use super::redis::uses_database;
 use super::scripted::is_scripted;
 use super::wires::{Delivery, NodeSet, Output};
 use super::{Route, SimCluster, feed, operator, users};
@@ -286,7 +286,7 @@ impl SimCluster {
                 Delivery::ToClient(slot, key, output) if is_hedging(key) => {
                     self.hedging.deliver(slot, key, output, now);
                 }
-                Delivery::ToClient(_, key, output) if is_redis(key) => {
+                Delivery::ToClient(_, key, output) if uses_database(key) => {
                     self.redis.deliver(key, output, now, &mut actions);
                     self.grant(&mut actions, now);
                 }
@@ -341,7 +341,7 @@ impl SimCluster {
         match number.checked_sub(operator::FIRST) {
             _ if is_scripted(key)
                 || is_hedging(key)
-                || is_redis(key)
+                || uses_database(key)
                 || is_item_client(key)
                 || feed::NUMBERS.contains(&number) =>
             {

@@ -3,6 +3,7 @@
 //!
 //! Invariant: they exchange only bytes with the Redis front end of production, over the same streams as other clients.
 
+mod adder;
 mod client;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +13,7 @@ use annulus_engine::options::Durability;
 use annulus_node::ConnectionKey;
 use annulus_node::metadata::namespaces::Mode;
 
+use self::adder::Adder;
 use self::client::RedisClient;
 use super::SimCluster;
 use super::client::ClientAction;
@@ -40,6 +42,8 @@ pub struct RedisOptions {
     pub request_timeout_ms: u64,
     /// Number of clients.
     pub clients: u32,
+    /// Number of native clients that increment the same counters; at most 8.
+    pub adders: usize,
     /// Number of counters, of lists and of locks.
     pub keys: u64,
     /// The longest pause between two pipelines of a client, in nanoseconds.
@@ -54,6 +58,7 @@ impl Default for RedisOptions {
             others_durability: None,
             request_timeout_ms: 10_000,
             clients: 0,
+            adders: 0,
             keys: 1,
             pause_nanos_max: 1_000_000,
         }
@@ -64,6 +69,7 @@ impl Default for RedisOptions {
 #[derive(Debug, Default)]
 pub(super) struct RedisClients {
     clients: Vec<RedisClient>,
+    adders: Vec<Adder>,
     /// The connections of a test: the bytes of an incomplete reply, and the replies.
     direct: BTreeMap<ConnectionKey, (Vec<u8>, Vec<Reply>)>,
     calls: Vec<Call>,
@@ -78,17 +84,32 @@ pub(super) fn is_redis(key: ConnectionKey) -> bool {
     client_of(key) >= FIRST
 }
 
+/// Whether the connection belongs to [`RedisClients`], whatever its protocol.
+pub(super) fn uses_database(key: ConnectionKey) -> bool {
+    is_redis(key) || adder::NUMBERS.contains(&client_of(key))
+}
+
 impl RedisClients {
     pub(super) fn next_at(&self) -> Option<Instant> {
-        self.clients.iter().filter_map(RedisClient::next_at).min()
+        self.clients
+            .iter()
+            .filter_map(RedisClient::next_at)
+            .chain(self.adders.iter().filter_map(Adder::next_at))
+            .min()
     }
 
     pub(super) fn set_quiet(&mut self, is_quiet: bool) {
         self.clients.iter_mut().for_each(|client| client.is_quiet = is_quiet);
+        self.adders.iter_mut().for_each(|adder| adder.is_quiet = is_quiet);
     }
 
     /// Runs the clients whose next action is due.
     pub(super) fn act(&mut self, now: Instant, actions: &mut Vec<ClientAction>) {
+        for adder in
+            self.adders.iter_mut().filter(|it| it.next_at().is_some_and(|next| next <= now))
+        {
+            adder.act(now, &mut self.calls, actions);
+        }
         for client in &mut self.clients {
             if client.next_at().is_some_and(|next| next <= now) {
                 client.act(now, &mut self.calls, actions);
@@ -103,6 +124,10 @@ impl RedisClients {
         now: Instant,
         actions: &mut Vec<ClientAction>,
     ) {
+        if !is_redis(key) {
+            let adder = &mut self.adders[(client_of(key) - adder::NUMBERS.start) as usize];
+            return adder.deliver(key, output, now, &mut self.calls);
+        }
         match (self.clients.get_mut((client_of(key) - FIRST) as usize), output) {
             (Some(client), Output::Bytes(bytes)) => {
                 client.received(key, &bytes, now, &mut self.calls, actions);
@@ -130,6 +155,8 @@ impl SimCluster {
         let nodes = self.node_count();
         let client = |number| RedisClient::new(number, nodes, self.rng.fork(), options);
         self.redis.clients = (FIRST..FIRST + options.clients).map(client).collect();
+        let adder = |number| Adder::new(number, nodes, self.rng.fork(), options);
+        self.redis.adders = adder::NUMBERS.take(options.adders).map(adder).collect();
         self.redis.set_quiet(true);
     }
 

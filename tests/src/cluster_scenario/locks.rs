@@ -1,6 +1,7 @@
-//! Linearizable keys that expire while clients renew them.
+//! Linearizable keys that clients compete for, and that expire while clients renew them.
 
 use annulus_engine::sim::Rng;
+use annulus_net::wire::fields::Level;
 
 use super::{ClusterScenario, MS};
 use crate::calls::Target;
@@ -23,6 +24,25 @@ impl ClusterScenario {
         scenario.severity.skew_us =
             if options.nodes == 1 { 0 } else { [0, 100_000, 200_000, 3_000_000][rng.index(4)] };
         scenario.nanos = scenario.nanos.clamp(2_000 * MS, 4_000 * MS);
+        scenario
+    }
+
+    /// A scenario of requests that arrive together for two keys, so that they share rounds, with all other faults.
+    #[must_use]
+    pub fn draw_busy_keys(seed: u64) -> ClusterScenario {
+        let kinds: [fn(u64) -> ClusterScenario; 4] = [
+            ClusterScenario::draw_registers,
+            ClusterScenario::draw_periodic_registers,
+            ClusterScenario::draw_locks,
+            ClusterScenario::draw_with_hedges,
+        ];
+        let mut scenario = kinds[Rng::new(seed ^ 0xB5E7).index(kinds.len())](seed);
+        let options = &mut scenario.options;
+        options.mix.targets.truncate(1);
+        (options.mix.targets[0].namespace, options.mix.targets[0].keys) = (REGISTERS, 2);
+        options.mix.levels.extend([Level::Default; 6]);
+        (options.clients, options.pause_max, options.gather_nanos) = (10, 10 * MS, 40 * MS);
+        scenario.nanos = scenario.nanos.clamp(1_500 * MS, 4_000 * MS);
         scenario
     }
 

@@ -414,6 +414,7 @@ fn server_info(node: &Node, identity: &NodeIdentity, index: u32) -> ServerInfo {
                 | hello::FEATURE_MAP
                 | hello::FEATURE_MOMENT
                 | hello::FEATURE_NO_CONTEXT
+                | hello::FEATURE_WATCH
                 | hello::FEATURE_ONCE
                 | hello::FEATURE_READS,
             cluster: identity.cluster,

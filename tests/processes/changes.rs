@@ -51,9 +51,7 @@ fn single_node_keeps_deletes_and_refuses_foreign_cursors() {
     let dir = scratch();
     let server = Setup::new(dir.path().join("data")).with("shards", "2").start();
     assert_refused(&server, "changes", 4, "NO_FEED");
-    for mode in ["siblings", "linearizable"] {
-        assert_refused(&server, &format!("ns create other --mode {mode} --changes 1h"), 2, mode);
-    }
+    assert_refused(&server, "ns create other --mode siblings --changes 1h", 2, "siblings");
     assert_refused(&server, "ns set default --changes 1s", 2, "expected 10s");
     run(&server, "ns create orders --changes 24h --max-requests-per-second 100000");
     assert_refused(&server, "ns set orders --mode siblings", 2, "the mode of a namespace is fixed");

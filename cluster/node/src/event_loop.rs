@@ -346,7 +346,10 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         }
         worked |= self.requests().resume(wires) | self.redis().resume(wires);
         worked |= !self.connections.undeferred.is_empty() && self.receive_deferred(wires);
-        let ShardServer { cx, connections, replication, .. } = self;
+        let ShardServer { cx, connections, replication, waker, .. } = self;
+        if connections.watches.is_some() {
+            worked |= RequestHandler { cx, replication, connections }.serve_watches(wires, waker);
+        }
         let clients = &mut Clients { connections, wires };
         worked |= replication.turn(cx, clients, links);
         worked |= send_messages(cx, &mut replication.gossip, clients, peers);
@@ -446,6 +449,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let others = sizes.into_iter().chain(waits);
         let others = others.chain(self.connections.throttle.next_timeout());
         let others = others.chain(self.cx.pauses().next_timeout(self.cx.now));
+        let watches = self.connections.watches.as_ref();
+        let others = others.chain(watches.map(|it| it.next_timeout(self.cx.now, self.cx.wall)));
         let replication = others.chain(redis).chain([self.replication.next_timeout()]).min();
         if !self.connections.unblocked.is_empty() || self.connections.redis.has_work() {
             return Some(self.cx.now);
@@ -485,6 +490,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 session.wire.drain(out);
             }
         }
+        self.requests().end_watches(wires);
         self.review_redis(true);
     }
 
@@ -564,6 +570,9 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.replication.spread_settings(&mut self.cx, &before);
         follow_truncations(&mut self.replication.forwards, &mut self.cx, &before);
         self.review_redis(false);
+        if let Some(watches) = &mut self.connections.watches {
+            watches.has_new_schema = true;
+        }
     }
 
     /// Starts to compare all partitions with their other replicas, or only those of one namespace; reads
@@ -659,6 +668,9 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             quotas.numbers(self.cx.now, self.cx.map.own() == 0),
         );
         crate::metrics::CursorLag::add_to(&mut rows, self.replication.feeds.lags(&self.cx));
+        for (id, count) in self.connections.watches.iter().flat_map(|it| it.counts()) {
+            NamespaceNumbers::row_of(&mut rows, *id).watches = *count;
+        }
         rows
     }
 

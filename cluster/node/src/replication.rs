@@ -476,7 +476,7 @@ impl Replication {
         worked |= self.operations.act(cx, &mut self.replica, clients);
         worked |= self.keys.turn(cx, &self.replica, &mut self.forwards, clients);
         worked |= self.registers.turn(cx);
-        worked |= feed::turn(self, cx);
+        worked |= feed::turn(self, cx, clients);
         let handover_step = Handovers::turn(self, cx);
         if cx.now >= self.next_background.min(self.background_timeout()) {
             self.background_turn(cx);

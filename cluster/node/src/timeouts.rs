@@ -222,3 +222,18 @@ pub(crate) const SAVE_MS_MAX: u64 = 60_000;
 pub(crate) const SILENT_MS: u64 = 2 * USUAL_AGE_MS_MAX;
 /// Interval of the attempts to renew the feeds after a loss.
 pub(crate) const RENEWAL_RETRY_NANOS: u64 = 1_000_000_000;
+/// The time that a replica may take for its vote on each record of a page before the next replica is contacted.
+pub(crate) const VOTE_NANOS: u64 = 50_000;
+
+// ---- The pace of watches.
+
+/// Interval at which other replicas are polled for changed keys, and the longest wait of such a poll.
+pub(crate) const WATCH_POLL_NANOS: u64 = 1_000_000_000;
+/// Timeout of the read of a watched key.
+pub(crate) const WATCH_READ_NANOS: u64 = 2_000_000_000;
+/// Least pause before a key is read again whose expected change a read has not found.
+pub(crate) const WATCH_REREAD_MS: u64 = 5;
+/// Long waits end at multiples of this time.
+pub(crate) const WATCH_GRID_NANOS: u64 = 500_000_000;
+/// Retry delay for clients while the memory for watches is full.
+pub(crate) const WATCH_FULL_RETRY_MS: u32 = 1000;

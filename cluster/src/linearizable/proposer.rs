@@ -188,6 +188,7 @@ pub struct KeyOp {
     expiry: ExpiryView,
     /// When it last evaluated the key's record.
     evaluated_at: WallMicros,
+    chosen_at: Option<NodeId>,
     expiring: Expiring,
     /// Another attempt of the write may still run.
     is_repeated: bool,
@@ -265,6 +266,7 @@ impl KeyOp {
             answered: 0,
             expiry: ExpiryView::default(),
             evaluated_at: WallMicros(0),
+            chosen_at: None,
             expiring: Expiring::No,
             is_repeated: false,
             fencing: Fencing::No,
@@ -352,6 +354,13 @@ impl KeyOp {
     #[must_use]
     pub fn evaluated_at(&self) -> WallMicros {
         self.evaluated_at
+    }
+
+    /// After [`Ended::Mended`]: the replica that has returned the chosen record; `None` if that is the last proposal.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn chosen_at(&self) -> Option<NodeId> {
+        self.chosen_at
     }
 
     /// Its purpose.
@@ -816,7 +825,7 @@ impl KeyOp {
     }
 
     fn end_as(&mut self, wall: WallMicros, from: NodeId, agreed: usize, out: &mut Vec<Step>) {
-        self.evaluated_at = wall;
+        (self.evaluated_at, self.chosen_at) = (wall, Some(from));
         let answers = u8::try_from(agreed).unwrap_or(u8::MAX);
         match self.goal {
             Goal::Mend(_) => self.end(Ended::Mended, out),

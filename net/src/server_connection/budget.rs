@@ -28,7 +28,7 @@ pub enum Purpose {
     Writes,
     /// Stored values that Redis commands are changing.
     Changes,
-    /// Queued commands and watched keys. Only their client can release them.
+    /// Queued commands, watched keys and waiting WATCH requests. Only their client can release them.
     Transactions,
     /// Reserved for replies that do not exist yet.
     Expected,

@@ -107,7 +107,7 @@ pub(crate) struct NsChangeArguments {
     #[arg(long, value_name = "TIME")]
     pub(crate) ttl: Option<Span>,
     /// Turn on the change feed, and keep deletes for this long, at least 10s. 0s turns it off.
-    /// Requires mode lww.
+    /// Not for mode siblings.
     #[arg(long, value_name = "TIME")]
     pub(crate) changes: Option<Span>,
     /// Number of replicas in each data centre. If you also give --n, it must be their sum.

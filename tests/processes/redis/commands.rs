@@ -170,3 +170,16 @@ fn mset_keeps_the_last_value_of_a_repeated_key() {
         );
     }
 }
+
+#[test]
+fn default_database_has_a_change_feed() {
+    let dir = scratch();
+    let (server, address) = start(&dir);
+    let mut client = Client::new(address);
+    client.expect_replies("SET gone 1|INCR counter", "+OK|:1");
+    let _ = server.cli(&["ns", "set", "redis-0", "--changes", "1h"]).expect_code(0);
+    client.expect_replies("DEL gone|INCR counter", ":1|:2");
+    let output = server.cli(&["changes", "--ns", "redis-0"]).expect_code(0);
+    let has = |key, state| output.text().lines().any(|it| it.contains(key) && it.contains(state));
+    assert!(has("counter", r#""value":"2""#) && has("gone", "deleted"), "{}", output.text());
+}

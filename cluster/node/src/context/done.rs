@@ -23,7 +23,7 @@ use crate::commands::recovery::{Method, RecoveryPlan};
 use crate::context::admin::AcceptorError;
 use crate::context::answer::{Origin, PeerRequest};
 use crate::context::earlier_writes::KeyId;
-use crate::context::feed::{Poll, PollStep};
+use crate::context::feed::{CastVotes, Poll, PollStep};
 use crate::context::quorum_page::{PageRequest, PageStep};
 use crate::context::reply::{ReadKey, WriteError};
 use crate::context::sizes::Counted;
@@ -48,6 +48,8 @@ pub(crate) enum Done {
     Scan(Box<(PageRequest, PageStep)>),
     /// A step of a request of a change feed has ended.
     Changes(Box<(Poll, PollStep)>),
+    /// The records of another replica's change feed were compared with this replica's.
+    VotesCast(Box<CastVotes>),
     /// The key of a delete was read for the limit on tombstones.
     LookedUp {
         key: KeyId,

@@ -24,6 +24,8 @@ use crate::context::spare::SpareBuffers;
 pub(crate) const REDIS_CHANGE: Opcode = Opcode::Batch;
 /// The opcode of a Redis write that its key's shard should forward to another node. It is used between shards only.
 pub(crate) const REDIS_RELAY: Opcode = Opcode::Ping;
+/// The opcode of the requests in `replication/requests/feed/query.rs`, between shards and between nodes.
+pub(crate) const FEED_QUERY: Opcode = Opcode::Hello;
 
 /// Which shard of a node serves which partition: equal ranges of the initial partitions, one per shard in
 /// each placement group, however often these were split since.

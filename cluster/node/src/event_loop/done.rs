@@ -117,6 +117,7 @@ impl Done {
                 let (poll, step) = *step;
                 feed::continue_poll(replication, cx, clients, poll, step);
             }
+            Done::VotesCast(votes) => feed::votes::reply(cx, clients, *votes),
             Done::LookedUp { key, has_record } => {
                 if let Some(delete) = cx.queue.first_of(key)
                     && delete.attempt.waited == Some(WaitReason::Lookup)

@@ -76,7 +76,9 @@ impl Responder for Clients<'_> {
                 if ticket.account() != 0 {
                     cx.watched.quotas.charge_response(ticket.account(), answer.read_size());
                 }
-                if matches!(ticket.opcode(), Some(Opcode::Scan | Opcode::Changes)) {
+                if matches!(ticket.opcode(), Some(Opcode::Scan | Opcode::Changes))
+                    && !ticket.is_watch()
+                {
                     let size = answer.read_size();
                     self.end_page(connection, &ticket, size);
                 }

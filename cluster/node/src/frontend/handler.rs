@@ -9,6 +9,7 @@ use annulus_net::server_connection::{Arrival, MemoryBudget, Replies, Ticket};
 use annulus_net::wire::batch::{self, Batch};
 use annulus_net::wire::changes::ChangesRequest;
 use annulus_net::wire::frame::Opcode;
+use annulus_net::wire::internal::Watch;
 use annulus_net::wire::operation::Operation;
 use annulus_net::wire::range::OLD_CLIENT;
 use annulus_net::wire::request::{Admin, Refusal, Request};
@@ -18,7 +19,7 @@ use annulus_net::wire::status::Status;
 
 use crate::commands::{self, AdminRequest, ParseError, REDIS_CREATE};
 use crate::context::answer::{Answer, ConnectionKey, Origin};
-use crate::context::mesh::{REDIS_CHANGE, REDIS_RELAY, with_operation};
+use crate::context::mesh::{FEED_QUERY, REDIS_CHANGE, REDIS_RELAY, with_operation};
 use crate::context::quotas::Demand;
 use crate::context::reply::Target;
 use crate::frontend::BATCH_RESULT_BYTES_MAX;
@@ -108,6 +109,9 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                     Ok(()) => self.begin_scan(connection, work, replies, ticket, deadline, scan),
                     Err(denial) => replies.failure(ticket, &denial.failure()),
                 }
+            }
+            Request::Changes(body) if Watch::is_watch(body) => {
+                self.begin_watch(connection, replies, ticket, deadline, body);
             }
             Request::Changes(body) => {
                 super::native::changes::begin(
@@ -221,6 +225,10 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             Opcode::Scan => Scan::decode(&body.value().side_by_side()).map(|scan| {
                 start_scan(self.replication, self.cx, origin, deadline, 0, &scan, None)
             }),
+            FEED_QUERY => {
+                let body = body.value().side_by_side();
+                return feed::serve_query(self.replication, self.cx, origin, deadline, &body);
+            }
             Opcode::Changes => {
                 ChangesRequest::decode(&body.value().side_by_side()).map(|request| {
                     feed::begin(self.replication, self.cx, origin, deadline, 0, request)

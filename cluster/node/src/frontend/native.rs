@@ -7,4 +7,6 @@ pub(crate) mod in_order;
 pub(crate) mod order;
 pub(crate) mod pages;
 pub(crate) mod sessions;
+pub(crate) mod watches;
+mod watching;
 pub(crate) mod work;

@@ -20,7 +20,7 @@ use annulus_net::wire::Versions;
 /// | 2 | users and their rights in the schema, and the cluster's secrets |
 /// | 3 | truncated namespaces, whose earlier IDs are in the schema; one progress report per node; `Settings` without a schema; joins with any shard count; placement version 2; peer addresses longer than 255 bytes; quotas; exclusive placement groups; ordered items; change feeds |
 /// | 4 | deadlines in forwarded writes; forced removals and topology settings in the schema; the start of a full copy in its cursor; tombstone sizes in quota reports; conditions on absent Redis keys; whole Redis transactions; handovers at clean stops; batches of writes and reads; several peer messages in one frame; schema deltas; bundled heartbeats |
-/// | 5 | block entries in version vectors; the first sequence of a data directory in announcements |
+/// | 5 | block entries in version vectors; the first sequence of a data directory in announcements; feeds of linearizable namespaces |
 pub const LEVELS: Versions = Versions { lowest: 1, highest: 5 };
 /// The level from which on there may be users, and the cluster has a secret.
 pub const USERS_LEVEL: u16 = 2;
@@ -42,6 +42,8 @@ pub const QUOTA_LEVEL: u16 = 3;
 pub const EXPIRING_STOP_LEVEL: u16 = 3;
 /// The level from which on namespaces may have change feeds.
 pub const FEED_LEVEL: u16 = 3;
+/// The same for linearizable namespaces. From it on, nodes also answer the queries of their feeds and watches.
+pub(crate) const LINEARIZABLE_FEED_LEVEL: u16 = 5;
 /// The level from which on namespaces may have ordered items.
 pub const ITEMS_LEVEL: u16 = 3;
 /// The level from which on a namespace may have an exclusive placement group.

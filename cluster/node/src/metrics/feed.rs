@@ -34,11 +34,7 @@ impl CursorLag {
     /// Adds the lags of a shard to its rows, and a row for each namespace that has none.
     pub(crate) fn add_to(rows: &mut Vec<NamespaceNumbers>, lags: BTreeMap<NamespaceId, CursorLag>) {
         for (id, lag) in lags {
-            let at = rows.iter().position(|row| row.id == id.0).unwrap_or_else(|| {
-                rows.push(NamespaceNumbers::default());
-                rows.len() - 1
-            });
-            (rows[at].id, rows[at].cursor_lag) = (id.0, Some(lag));
+            NamespaceNumbers::row_of(rows, id).cursor_lag = Some(lag);
         }
     }
 }

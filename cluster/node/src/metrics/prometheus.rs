@@ -239,10 +239,13 @@ impl NodeSnapshot {
     fn namespaces_to_prometheus(&self, text: &mut String) {
         type Pick = fn(&NamespaceNumbers) -> u64;
         let all = self.namespaces();
-        let metrics: [(&str, &str, &str, Pick); 7] = [
+        let metrics: [(&str, &str, &str, Pick); 8] = [
             ("namespace_gets_total", "Gets answered, by namespace.", "counter", |it| it.gets),
             ("namespace_writes_total", "Puts and deletes answered.", "counter", |it| it.writes),
             ("namespace_errors_total", "Requests that failed.", "counter", |it| it.errors),
+            ("namespace_watches", "Watch requests that wait on this node.", "gauge", |it| {
+                it.watches
+            }),
             ("namespace_keys", "Keys on this node, estimated.", "gauge", |it| it.stored.keys),
             (
                 "namespace_bytes",

@@ -46,6 +46,8 @@ pub struct NamespaceNumbers {
     pub(super) largest_group: StoredSize,
     /// Present if it has a change feed.
     pub(super) cursor_lag: Option<super::CursorLag>,
+    /// WATCH requests that wait.
+    pub(crate) watches: u64,
 }
 
 #[derive(Debug, Default)]
@@ -190,6 +192,18 @@ impl Usage {
 }
 
 impl NamespaceNumbers {
+    /// The row of a namespace among those of a shard, which is added if it is missing.
+    pub(crate) fn row_of(
+        rows: &mut Vec<NamespaceNumbers>,
+        id: NamespaceId,
+    ) -> &mut NamespaceNumbers {
+        let at = rows.iter().position(|row| row.id == id.0).unwrap_or_else(|| {
+            rows.push(NamespaceNumbers { id: id.0, ..NamespaceNumbers::default() });
+            rows.len() - 1
+        });
+        &mut rows[at]
+    }
+
     /// Adds the numbers of quotas to the rows of a shard.
     pub(crate) fn add_quotas(
         rows: &mut Vec<NamespaceNumbers>,
@@ -226,6 +240,7 @@ impl NamespaceNumbers {
         self.gets += other.gets;
         self.writes += other.writes;
         self.errors += other.errors;
+        self.watches += other.watches;
         self.stored.keys += other.stored.keys;
         self.stored.bytes += other.stored.bytes;
         self.cursor_lag = self.cursor_lag.max(other.cursor_lag);

@@ -35,7 +35,7 @@ use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::earlier_writes::{KeyId, LAST_WRITE};
 use crate::context::forwarded::{Forwarded, ForwardedRequests};
 use crate::context::links::Lane;
-use crate::context::mesh::REDIS_CHANGE;
+use crate::context::mesh::{FEED_QUERY, REDIS_CHANGE};
 use crate::context::pause::WAS_PAUSED;
 use crate::context::peers::PeerEvent;
 use crate::health::abilities::{MAY_RUN, TAKES_FORWARDS};
@@ -208,7 +208,7 @@ impl Forwards {
         deadline: Instant,
         origin: Origin,
     ) -> Result<(), Origin> {
-        let is_counted = request.opcode != Opcode::Admin;
+        let is_counted = !matches!(request.opcode, Opcode::Admin | FEED_QUERY);
         self.send(cx, route, None, request, deadline, origin)?;
         cx.metrics.borrow_mut().counters.forwarded += u64::from(is_counted);
         Ok(())

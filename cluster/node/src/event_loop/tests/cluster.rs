@@ -29,7 +29,9 @@ mod slow;
 mod split;
 pub(crate) mod sync;
 pub(crate) mod truncation;
+mod unchosen;
 mod waits;
+mod watches;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

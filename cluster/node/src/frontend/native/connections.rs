@@ -23,6 +23,7 @@ use crate::frontend::access::Authenticator;
 use crate::frontend::native::in_order::OperationTiming;
 use crate::frontend::native::pages::Reservations;
 use crate::frontend::native::sessions::{Session, Sessions};
+use crate::frontend::native::watches::Watches;
 use crate::frontend::redis::RedisConnections;
 use crate::frontend::reply_memory::{ReplyMemory, Usage};
 use crate::frontend::throttle::Throttle;
@@ -109,6 +110,8 @@ pub(crate) struct Connections {
     pub(crate) redis: RedisConnections,
     /// Connections of both protocols that are paused because quotas refuse their requests.
     pub(crate) throttle: Throttle,
+    /// `None` unless keys are watched.
+    pub(crate) watches: Option<Box<Watches>>,
 }
 
 impl Connections {
@@ -129,6 +132,7 @@ impl Connections {
             keeps_order: true,
             redis: RedisConnections::new(budget),
             throttle: Throttle::default(),
+            watches: None,
         }
     }
 
@@ -170,6 +174,9 @@ impl Connections {
     pub(crate) fn forget(&mut self, connection: ConnectionKey, session: Session) {
         if session.work.batches > 0 {
             self.batches.retain(|_, batch| batch.connection != connection);
+        }
+        if let Some(watches) = &mut self.watches {
+            watches.forget(connection);
         }
         let reads = session.work.order.reads();
         self.keep_charged(connection, session.work.replies, reads);

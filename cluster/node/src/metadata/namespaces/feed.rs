@@ -3,14 +3,14 @@
 //! A cursor names the epoch of the schema that all nodes obeyed when it was issued. It is valid for the shortest
 //! retention that was set since then: a longer retention cannot bring back the tombstones that a shorter one has purged.
 //!
-//! Invariant: only a last-write-wins namespace has a feed. The steps of a feed ascend in epoch and in retention.
+//! Invariant: a namespace with siblings has no feed. The steps of a feed ascend in epoch and in retention.
 
 use annulus_cluster::rebalance::MemberState;
 use annulus_engine::model::WallMicros;
 use annulus_net::wire::codec::{Reader, Write};
 
 use crate::metadata::namespaces::{Mode, Refusal, Schema};
-use crate::metadata::upgrade::FEED_LEVEL;
+use crate::metadata::upgrade::{FEED_LEVEL, LINEARIZABLE_FEED_LEVEL};
 
 /// Shortest retention, in milliseconds. The cursor of a healthy cluster is up to a few seconds old.
 const RETENTION_MS_MIN: u64 = 10_000;
@@ -154,25 +154,24 @@ pub(super) fn set(
 }
 
 fn check(schema: &Schema, name: &str, mode: Mode, retention_ms: u64) -> Result<(), Refusal> {
-    let refused = |mode: &str| {
-        Err(Refusal::Invalid(format!(
-            "cannot turn on the change feed of `{name}`: its mode is `{mode}`, and a feed requires `lww`; use a \
-             namespace with `--mode lww`"
-        )))
+    let (level, feeds) = match mode {
+        Mode::Lww => (FEED_LEVEL, "feeds"),
+        Mode::Linearizable => (LINEARIZABLE_FEED_LEVEL, "feeds of linearizable namespaces"),
+        Mode::Siblings => {
+            return Err(Refusal::Invalid(format!(
+                "cannot turn on the change feed of `{name}`: its mode is `siblings`; use a namespace with \
+                 `--mode lww` or `--mode linearizable`"
+            )));
+        }
     };
-    match mode {
-        Mode::Lww => {}
-        Mode::Siblings => return refused("siblings"),
-        Mode::Linearizable => return refused("linearizable"),
-    }
     if !(RETENTION_MS_MIN..=RETENTION_MS_MAX).contains(&retention_ms) {
         return Err(Refusal::Invalid(format!(
             "invalid retention of changes, {retention_ms} ms: expected 10s to 3650d, or 0s to turn the feed off"
         )));
     }
-    if schema.level < FEED_LEVEL {
+    if schema.level < level {
         return Err(Refusal::State(format!(
-            "cannot turn on a change feed: feeds require format version {FEED_LEVEL}, and the cluster has version \
+            "cannot turn on a change feed: {feeds} require format version {level}, and the cluster has version \
              {}; run `annulus finalize` once every node runs this version",
             schema.level
         )));

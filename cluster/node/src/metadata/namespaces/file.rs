@@ -291,8 +291,9 @@ impl Schema {
             .collect::<Option<BTreeMap<_, _>>>()
             .ok_or_else(|| corrupt(55, "a quota is truncated or empty, or has no namespace"))?;
         let feeds = match format >= FORMAT_WITH_FEEDS {
-            true => decode_feeds(&mut reader, &namespaces)
-                .ok_or_else(|| corrupt(8, "a change feed is invalid, or has no lww namespace"))?,
+            true => decode_feeds(&mut reader, &namespaces).ok_or_else(|| {
+                corrupt(8, "a change feed is invalid, or its namespace cannot have one")
+            })?,
             false => BTreeMap::new(),
         };
         let forced_removals = (0..u16::from_le_bytes([header[57], header[58]]))
@@ -425,7 +426,7 @@ fn decode_feeds(
     let count = reader.u16().ok()?;
     let decode = |_| {
         let id = NamespaceId(reader.u32().ok()?);
-        let namespace = namespaces.iter().find(|it| it.id == id && it.mode == Mode::Lww)?;
+        let namespace = namespaces.iter().find(|it| it.id == id && it.mode != Mode::Siblings)?;
         Some((namespace.name.clone(), Feed::decode(reader)?))
     };
     (0..count).map(decode).collect()

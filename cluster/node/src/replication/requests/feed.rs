@@ -8,9 +8,11 @@
 //!         -> coverage.rs  the tokens that this shard can serve, and their watermark; `missing.rs`
 //!         -> waits for a change, if the reader is current, or for the first cursor of a full copy
 //!         -> page.rs      the ring of changed keys, or a scan; waits until the records are durable
+//!         -> settle.rs    in a linearizable namespace: replaces them by chosen records (`query.rs`, `votes.rs`)
 //!         -> cursor.rs    the same check again
 //!         -> copy.rs      lets a full copy end with a usable cursor -> reply
 //! ```
+//! `tokens.rs` serves the same ring to watches.
 //!
 //! Invariant: when a reply has watermark T, the reader has, for every key that the reply covers, the last write at or below
 //! T or a later one. [`FeedRule`] lists what that depends on. Nothing durable is kept for a reader, and a request that waits
@@ -25,8 +27,13 @@ mod history;
 mod missing;
 mod page;
 mod present;
+pub(crate) mod query;
+mod settle;
+mod tokens;
+pub(crate) mod votes;
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{Succession, Tracking};
@@ -47,6 +54,9 @@ use annulus_net::wire::status::Status;
 
 use self::aging::{AgingClock, Pace};
 use self::coverage::Coverages;
+use self::query::{FeedQuery, RecordId};
+use self::settle::Progress;
+use self::tokens::{TokenPoll, TokenPolls};
 use crate::commands::error::AdminError;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
@@ -58,7 +68,7 @@ use crate::context::serving::RequestKind;
 use crate::context::timing::Label;
 use crate::context::view::View;
 use crate::context::wait_queue::{Attempt, Blocked};
-use crate::context::{Context, TASKS_MAX};
+use crate::context::{Context, TASKS_MAX, no_namespace};
 use crate::health::abilities::{MAY_RUN, STORES_PROMPTLY, TAKES_FORWARDS};
 use crate::metadata::namespaces::Mode;
 use crate::metrics::{CursorLag, Stage};
@@ -66,6 +76,7 @@ use crate::replication::Replication;
 use crate::replication::forward::{ForwardRequest, Route};
 use crate::replication::requests::admit::{self, DataRequest};
 use crate::replication::requests::gate;
+use crate::replication::requests::linearizable::chosen::ChosenQuery;
 use crate::timeouts::{
     CHANGE_WAIT_MS_MAX, COPY_WAIT_MS, FOLLOW_NANOS, METRIC_NANOS, WATERMARK_NANOS,
 };
@@ -77,22 +88,28 @@ const WAITING_MAX: usize = 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FeedRule {
-    /// The watermark is taken before the records are read.
+    /// The watermark is taken before the records are read. A write during the page would otherwise lie below the cursor.
     WatermarkFirst,
-    /// Records above the watermark are sent too, because they may have replaced one below it.
+    /// Records above the watermark are sent too, because they may have replaced one below it. A busy key would
+    /// otherwise never be sent.
     NewerRecords,
-    /// The watermark waits for the writes of all members, not only for those of the replicas.
+    /// The watermark waits for the writes of all members, not only for those of the replicas. A write that only a
+    /// fallback replica has would otherwise arrive below the cursor.
     AllMembers,
-    /// Tombstones and expired records are kept for the retention.
+    /// Tombstones and expired records are kept until the announced clock of every node is a full retention beyond them,
+    /// so that no reader misses a delete.
     Retention,
-    /// A cursor that is older than the retention is refused.
+    /// A cursor that is older than the retention is refused, before and after its page is read: deletes may be purged.
     CursorAge,
-    /// Only durable records are sent.
+    /// Only durable records are sent, so that no mirror keeps a write that a crash has undone.
     Durability,
-    /// A new data directory assigns no timestamp until its clock has passed all earlier promises.
+    /// A new data directory assigns no timestamp until all nodes have replied and its clock has passed theirs. It could
+    /// otherwise stamp a write below the promises of a lost disk.
     EarlierPromises,
-    /// A cursor of another cluster, namespace or feed is refused.
+    /// A cursor of another cluster, namespace or feed is refused, so a truncation, restore or pause is noticed.
     CursorIdentity,
+    /// In a linearizable namespace, only chosen records are sent.
+    ChosenRecords,
 }
 
 /// The change feeds of one shard.
@@ -103,6 +120,7 @@ pub(crate) struct Feeds {
     checked: (Lsn, Instant),
     /// The namespaces that have a ring of changed keys, with the time of their last request.
     followed: BTreeMap<NamespaceId, Instant>,
+    token_polls: TokenPolls,
     coverages: Coverages,
     aging: AgingClock,
     next_sweep: Instant,
@@ -116,6 +134,7 @@ impl Feeds {
             waiting: Vec::new(),
             checked: (Lsn::ZERO, now),
             followed: BTreeMap::new(),
+            token_polls: TokenPolls::new(),
             coverages: Coverages::new(now),
             aging: AgingClock::new(floor, now),
             next_sweep: now,
@@ -125,11 +144,12 @@ impl Feeds {
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.waiting.is_empty()
+        self.waiting.is_empty() && self.token_polls.due.is_none()
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        (!self.waiting.is_empty()).then_some(self.checked.1)
+        let pages = (!self.waiting.is_empty()).then_some(self.checked.1);
+        pages.into_iter().chain(self.token_polls.due).min()
     }
 
     /// Ends all waits, because the node stops.
@@ -395,7 +415,9 @@ fn serve<D: Disk, R: Runtime>(
     }
     poll.request.bytes_max = page::size(poll.request.bytes_max);
     let known = poll.request.exceptions().unwrap_or_default();
+    let is_linearizable = is_linearizable(cx, watermark.namespace);
     let reader = page::PageReader {
+        voters: is_linearizable.then(|| Rc::clone(&cx.network.topology)),
         shard: cx.store.clone(),
         served,
         known,
@@ -404,7 +426,7 @@ fn serve<D: Disk, R: Runtime>(
     cx.timings.enter(Some(&poll.origin), Stage::Disk);
     let memory = reserve(cx, Purpose::Pages, 2 * poll.request.bytes_max as usize, poll.deadline);
     cx.spawn(async move {
-        let page = reader.read(&poll.request, head, exceptions, memory.await).await;
+        let page = reader.read(&poll.request, head, exceptions, memory.await).await.map(Box::new);
         Done::Changes(Box::new((poll, PollStep::PageRead { page, incarnations })))
     });
 }
@@ -412,6 +434,39 @@ fn serve<D: Disk, R: Runtime>(
 /// The reader then forgets its position in this replica's ring, so that its requests are no longer forwarded here.
 const DISK_FULL: &str = "cannot read changes from this replica: its disk is full";
 const NO_REPLICA: &str = "cannot read changes: no complete replica of the token range is reachable";
+const NO_MAJORITY: &str = "cannot read changes: too few replicas of a changed key could vote";
+
+fn is_linearizable<D: Disk, R: Runtime>(cx: &Context<D, R>, namespace: NamespaceId) -> bool {
+    cx.schema.get(namespace).is_some_and(|it| it.mode == Mode::Linearizable)
+}
+
+/// Begins an encoded [`FeedQuery`] of another shard or node.
+pub(crate) fn serve_query<D: Disk, R: Runtime>(
+    Replication { feeds, keys, replica, .. }: &mut Replication,
+    cx: &mut Context<D, R>,
+    origin: Origin,
+    deadline: Instant,
+    body: &[u8],
+) {
+    let (namespace, query) = match FeedQuery::decode(body, cx.server_info.welcome.hash_seed) {
+        Ok((namespace, query)) if is_linearizable(cx, namespace) => (namespace, query),
+        Ok(_) => return cx.refuse_later(origin, no_namespace()),
+        Err(malformed) => return refuse(cx, origin, refusal(Status::BAD_REQUEST, malformed.0)),
+    };
+    match query {
+        FeedQuery::Votes { generation, records } => {
+            votes::begin(cx, &replica.tracking, origin, deadline, namespace, generation, records);
+        }
+        FeedQuery::Repair(RecordId { token, stored, key }) => {
+            let query = ChosenQuery { namespace, token, key: &key, ballot: stored.0 };
+            keys.find_chosen(cx, replica, query, deadline, origin);
+        }
+        FeedQuery::Tokens { after, wait_ms } => {
+            let until = cx.now.after_nanos(u64::from(wait_ms.min(CHANGE_WAIT_MS_MAX)) * 1_000_000);
+            feeds.token_polls.push(cx.now, TokenPoll { origin, namespace, after, until });
+        }
+    }
+}
 
 /// The replica to which a request is forwarded: the one that has the reader's ring, or any if this one cannot serve it.
 fn other_server<D: Disk, R: Runtime>(
@@ -522,7 +577,7 @@ pub(crate) fn continue_poll<D: Disk, R: Runtime>(
     mut poll: Poll,
     step: PollStep,
 ) {
-    let (page, incarnations) = match step {
+    let (mut page, incarnations) = match step {
         PollStep::ClocksRead(Err(error)) | PollStep::HistoryChecked(Err(error)) => {
             return refuse(cx, poll.origin, error);
         }
@@ -545,7 +600,18 @@ pub(crate) fn continue_poll<D: Disk, R: Runtime>(
             return clients.answer(cx, poll.origin, &Answer::Failure(failure_of(&error, &message)));
         }
     };
-    let ChangesPage { mut head, exceptions, records, next, is_from_ring } = page;
+    match settle::advance(replication, cx, &poll, &mut page) {
+        Progress::Settled => {}
+        Progress::Waiting => return settle::wait(cx, poll, page, incarnations),
+        Progress::Failed => {
+            return match other_server(cx, &poll, false) {
+                Some(node) => forward(replication, cx, poll, node),
+                None => refuse(cx, poll.origin, refusal(Status::UNAVAILABLE, NO_MAJORITY)),
+            };
+        }
+    }
+    let ChangesPage { mut head, exceptions, records, next, is_from_ring } = *page;
+    let records = records.encoded;
     // Tombstones may have been purged, or the namespace truncated, while the page was read.
     let feed = match cursor::check(replication, cx, &poll.request) {
         Ok(feed) => feed,
@@ -584,11 +650,14 @@ pub(crate) fn continue_poll<D: Disk, R: Runtime>(
 pub(crate) fn turn<D: Disk, R: Runtime>(
     replication: &mut Replication,
     cx: &mut Context<D, R>,
+    clients: &mut impl Responder,
 ) -> bool {
     if cx.now >= replication.feeds.next_sweep {
         sweep(replication, cx);
     }
-    !replication.feeds.waiting.is_empty() && wake(replication, cx)
+    let feeds = &mut replication.feeds;
+    let has_answered = feeds.token_polls.due.is_some() && feeds.answer_token_polls(cx, clients);
+    (!feeds.waiting.is_empty() && wake(replication, cx)) || has_answered
 }
 
 #[inline(never)]

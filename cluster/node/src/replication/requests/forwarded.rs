@@ -17,7 +17,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::answer::{Answer, Origin, PeerRequest, Responder, Sender};
-use crate::context::mesh::REDIS_CHANGE;
+use crate::context::mesh::{FEED_QUERY, REDIS_CHANGE};
 use crate::context::reply::Target;
 use crate::context::serving::RequestKind;
 use crate::replication::Replication;
@@ -130,6 +130,10 @@ impl Replication {
                     // The sender has not counted it as load, and has not chosen among the replicas as a coordinator does.
                     self.execute_forwarded(cx, request, deadline, 0, &put);
                 }
+                return None;
+            }
+            Some(FEED_QUERY) => {
+                super::feed::serve_query(self, cx, origin, deadline, body);
                 return None;
             }
             Some(Opcode::Ping) => {

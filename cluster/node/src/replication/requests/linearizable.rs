@@ -17,6 +17,7 @@
 //! steps.rs         carries out their steps
 //! one_disk.rs      counts the replicas that have not read the key
 //! answer.rs        replies to the client
+//! chosen.rs        replies to a change feed
 //! failover.rs      passes operations on if the own disk breaks
 //! serve.rs         replies to proposers
 //! held.rs          holds an ACCEPT until the ASK before it has finished
@@ -33,6 +34,7 @@
 pub(crate) mod answer;
 mod batches;
 pub(crate) mod begin;
+pub(super) mod chosen;
 pub(crate) mod derived;
 mod failover;
 pub(crate) mod held;
@@ -98,6 +100,8 @@ struct Repair {
     key: Vec<u8>,
     /// Of its late record. Each replica will probably return as many bytes.
     value_size: usize,
+    /// The change feed that waits for the chosen record.
+    reader: Option<Origin>,
 }
 
 /// A proposal that a busy replica has refused. A new round would write it to the own log again.
@@ -335,7 +339,7 @@ impl Keys {
         self.bytes -= operation.request.len();
         self.reads -= usize::from(matches!(operation.machine.goal(), Goal::Read));
         if operation.origin.is_none() {
-            self.repairing.remove(&operation.id);
+            chosen::answer(cx, self.repairing.remove(&operation.id), operation, ended, clients);
         }
         match operation.record(&operation.proposal) {
             Some(_) if !operation.machine.is_accepted() => {

@@ -144,11 +144,27 @@ impl Peers for Answers {
     }
 }
 
+/// The output of the connections that a test has added. All others count as closed.
+#[derive(Default)]
+pub(super) struct Outputs(pub(super) BTreeMap<ConnectionKey, Vec<u8>>);
+
+impl Wires for Outputs {
+    fn out(&mut self, connection: ConnectionKey) -> Option<&mut Vec<u8>> {
+        self.0.get_mut(&connection)
+    }
+    fn unsent(&self, _connection: ConnectionKey) -> usize {
+        0
+    }
+    fn resume(&mut self, _connection: ConnectionKey) {}
+    fn close(&mut self, _connection: ConnectionKey) {}
+}
+
 pub(super) struct Node {
     pub(super) server: ShardServer<SimDisk, SimRuntime>,
     pub(super) disk: SimDisk,
     pub(super) services: Rc<MemoryServices>,
     pub(super) answers: Answers,
+    pub(super) outputs: Outputs,
     pub(super) inbox: Vec<(PeerShard, Vec<u8>)>,
 }
 
@@ -326,7 +342,14 @@ impl Cluster {
         };
         let mut server = ShardServer::new(shard.expect("the shard opens"), runtime, options);
         server.set_schema(Rc::new(schema));
-        Node { server, disk, services, answers: Answers::default(), inbox: Vec::new() }
+        Node {
+            server,
+            disk,
+            services,
+            answers: Answers::default(),
+            outputs: Outputs::default(),
+            inbox: Vec::new(),
+        }
     }
 
     /// Starts a node again with an empty disk and the current namespaces. It has no connections yet.
@@ -377,11 +400,11 @@ impl Cluster {
                 node.server.set_schema(Rc::new(node.services.schema.borrow().clone()));
             }
             for (from, bytes) in std::mem::take(&mut node.inbox) {
-                node.server.peer_message(from, 1, &bytes, &mut NoWires);
+                node.server.peer_message(from, 1, &bytes, &mut node.outputs);
             }
             let broken = self.broken.filter(|_| id == 1);
             let mut post = SentMessages { broken, lossy: self.lossy, ..SentMessages::default() };
-            node.server.turn(&mut NoWires, &mut node.answers, &mut post);
+            node.server.turn(&mut node.outputs, &mut node.answers, &mut post);
             let from = PeerShard { node: NodeId(id), shard: 0 };
             posted.extend(post.envelopes.into_iter().map(|(to, bytes)| (from, to, bytes)));
         }

@@ -188,14 +188,11 @@ fn outdated_schema() -> AdminError {
 fn no_feed(namespace: &Namespace) -> AdminError {
     let name = &namespace.name;
     let message = match namespace.mode {
-        Mode::Lww => format!(
+        Mode::Lww | Mode::Linearizable => format!(
             "`{name}` has no change feed; turn it on with `annulus ns set {name} --changes 24h`"
         ),
         Mode::Siblings => {
-            format!("`{name}` cannot have a change feed: its mode is `siblings`, not `lww`")
-        }
-        Mode::Linearizable => {
-            format!("`{name}` cannot have a change feed: its mode is `linearizable`, not `lww`")
+            format!("`{name}` cannot have a change feed: its mode is `siblings`")
         }
     };
     refusal(Status::NO_FEED, message)

@@ -5,7 +5,9 @@
 //! returns and in the records that it examines, and is sent only when its records are durable.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
+use annulus_cluster::Topology;
 use annulus_engine::Result;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::items::split_item_key;
@@ -14,11 +16,10 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{ChangedKeys, KeyRingPosition, Probe, ScanRequest, Shard};
 use annulus_net::server_connection::Charge;
 use annulus_net::wire::changes::{ChangesHead, ChangesRequest, Exceptions};
-use annulus_net::wire::response::Page;
-use annulus_net::wire::scan::Scan;
 
 use super::FeedRule;
-use crate::context::feed::ChangesPage;
+use crate::context::candidates::Candidates;
+use crate::context::feed::{ChangesPage, PageRecords, empty_page};
 use crate::context::memory::NO_MEMORY;
 
 /// Largest target size of a page, in bytes.
@@ -36,16 +37,6 @@ pub(super) fn size(requested: u32) -> u32 {
     if requested == 0 { PAGE_SIZE_MAX } else { requested.min(PAGE_SIZE_MAX) }
 }
 
-/// An empty page of this target size.
-pub(super) fn empty(size: u32) -> Page {
-    let (namespace, range) = (Default::default(), TokenRange::FULL);
-    Page::new(
-        &Scan { namespace, count_max: 0, bytes_max: 0, flags: 0, range, after: &[] },
-        u32::MAX,
-        size,
-    )
-}
-
 /// Whether a stored key matches the prefix of a request. With ordered items, the prefix applies to the group.
 fn has_prefix(key: &[u8], request: &ChangesRequest) -> bool {
     let parts = split_item_key(key).filter(|_| request.namespace.has_items());
@@ -59,6 +50,8 @@ pub(super) struct PageReader<D: Disk, R: Runtime> {
     pub(super) served: Vec<TokenRange>,
     /// What the reader has beyond its cursor.
     pub(super) known: Exceptions,
+    /// In a linearizable namespace, the topology whose majorities settle the records.
+    pub(super) voters: Option<Rc<Topology>>,
     pub(super) disabled_rule: Option<FeedRule>,
 }
 
@@ -82,10 +75,12 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
         let keys = is_current
             .then(|| self.shard.changed_keys(head.watermark.namespace, position))
             .flatten();
+        let candidates =
+            self.voters.clone().map(|it| Box::new(Candidates::new(it, request.bytes_max)));
         let mut page = ChangesPage {
             head,
             exceptions,
-            records: empty(request.bytes_max),
+            records: PageRecords { encoded: empty_page(request.bytes_max), candidates },
             next: None,
             is_from_ring: keys.is_some(),
         };
@@ -94,8 +89,11 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
             None => self.scan(request, &mut page).await?,
         }
         memory.adjust(page.records.size());
-        if page.records.count() > 0 && self.disabled_rule != Some(FeedRule::Durability) {
+        if page.records.size() > 0 && self.disabled_rule != Some(FeedRule::Durability) {
             self.shard.wait_durable(self.shard.visible()).await?;
+        }
+        if let Some(candidates) = &mut page.records.candidates {
+            candidates.memory = memory;
         }
         Ok(page)
     }
@@ -124,7 +122,7 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
         keys: &ChangedKeys,
         page: &mut ChangesPage,
     ) -> Result<()> {
-        let ChangesPage { head, exceptions, records, .. } = page;
+        let ChangesPage { head, records, .. } = page;
         let (namespace, mut offset) = (head.watermark.namespace, request.position.offset);
         // A hot key is sent once, unless it changes while the page waits for the disk.
         let mut sent = BTreeSet::new();
@@ -140,7 +138,7 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
                 let found = found.filter(|record| self.is_wanted(request, head, record));
                 if let Some(record) = found.filter(|record| sent.insert((token, record.version())))
                 {
-                    records.push(&record);
+                    records.push(&record, after);
                 }
             };
             if let Probe::Pending(read) = self.shard.probe(token, namespace, key, &mut add) {
@@ -148,10 +146,10 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
             }
         }
         if offset < head.position.offset {
-            // The keys that were left may have writes below the watermark.
-            (head.watermark, *exceptions) = (request.since, self.known);
+            page.end_within_ring(request, offset);
+        } else {
+            head.position.offset = offset;
         }
-        head.position.offset = offset;
         Ok(())
     }
 
@@ -179,7 +177,7 @@ impl<D: Disk, R: Runtime> PageReader<D, R> {
                 let is_new_token = std::mem::replace(&mut previous, record.token) < record.token;
                 if record.namespace == namespace {
                     if self.is_wanted(request, head, record) && has_prefix(record.key, request) {
-                        records.push(record);
+                        records.push(record, 0);
                     }
                     if records.is_full() || examined >= EXAMINED_SIZE_MAX {
                         *next = Some((record.token, record.key.to_vec()));

@@ -18,12 +18,12 @@ use futures_channel::oneshot;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 
 use super::history::Witness;
-use super::{missing, page, refusal, refuse};
+use super::{missing, refusal, refuse};
 use crate::commands::error::AdminError;
 use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
-use crate::context::feed::{Poll, PollStep};
+use crate::context::feed::{Poll, PollStep, empty_page};
 use crate::replication::Replication;
 use crate::replication::forward::{ForwardRequest, PendingReply, Route};
 
@@ -154,6 +154,6 @@ pub(super) fn reply_with_own_clock<D: Disk, R: Runtime>(
             refusal(Status::BAD_REQUEST, "only nodes may request the clock of a shard"),
         );
     }
-    let reply = Ok(head.to_body(&page::empty(0).into_body(None)));
+    let reply = Ok(head.to_body(&empty_page(0).into_body(None)));
     cx.spawn(std::future::ready(Done::Admin { origin, reply }));
 }

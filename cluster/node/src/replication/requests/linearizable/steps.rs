@@ -145,7 +145,8 @@ impl Keys {
             cx.metrics.borrow_mut().counters.keys_mended += 1;
             let begun = Begun::new(token, namespace, &key, Goal::Mend(late.timestamp));
             let id = self.begin(cx, replica, &begun, OperationFlags::default(), deadline, None);
-            self.repairing.insert(id, Repair { namespace, key, value_size: late.value_size });
+            self.repairing
+                .insert(id, Repair { namespace, key, value_size: late.value_size, reader: None });
         }
         worked
     }

@@ -1,0 +1,352 @@
+//! The waiting WATCH requests of a shard, by key: which keys must be read, and which requests a read answers.
+//!
+//! ```text
+//! new waiter -> unread -> the key's next read begins -> reading -> another version, or its wait has ended: answered
+//!                 ^                                             -> the same version: idle
+//!                 +--- its wait ends --- idle --- a later read finds another version: answered
+//! ```
+//! Invariant: a waiter is answered only by a read that began after it arrived. A key has at most one read under way, and
+//! a change during that read causes another one.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+
+use ahash::AHashMap;
+use annulus_engine::model::{Instant, NamespaceId, Token, TokenRange};
+use annulus_net::server_connection::Ticket;
+use annulus_net::wire::fields::Version;
+
+use crate::context::answer::{ConnectionKey, Origin};
+use crate::timeouts::{WATCH_POLL_NANOS, WATCH_REREAD_MS};
+
+/// The memory of a waiter, and of a key apart from its bytes, including their shares of the trees.
+const WAITER_BYTES: usize = 288;
+const KEY_BYTES: usize = 640;
+
+/// A watched key.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct KeyName {
+    pub(crate) namespace: NamespaceId,
+    pub(crate) token: Token,
+    pub(crate) key: Vec<u8>,
+}
+
+/// A request that waits.
+pub(crate) struct Waiter {
+    pub(crate) ticket: Ticket,
+    pub(crate) name: Rc<KeyName>,
+    /// The version that its client has; `None` for an absent key.
+    pub(crate) version: Option<Version>,
+    /// `None` once its wait has ended.
+    pub(crate) wait_until: Option<Instant>,
+    pub(crate) deadline: Instant,
+}
+
+/// A connection, and a number that is never reused.
+pub(crate) type WaiterId = (ConnectionKey, u64);
+
+/// Why a key must be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// Nothing suggests that the key is being written.
+    Check,
+    /// Another replica has stored a record, or the value has expired.
+    Change,
+    /// This shard has stored a record.
+    LocalWrite,
+}
+
+/// Where a read runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadRoute {
+    /// Like any get: here, if this shard is a replica.
+    Usual,
+    /// On the key's first replica, which is another node. There it waits for a write under way, instead of overruling it.
+    FirstReplica,
+}
+
+/// The live value that a read has found.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LiveValue {
+    pub(crate) version: Version,
+    pub(crate) expiry_ms: u64,
+}
+
+#[derive(Default)]
+struct WatchedKey {
+    unread: BTreeSet<WaiterId>,
+    reading: BTreeSet<WaiterId>,
+    /// They have `version`, which the last read has found.
+    idle: BTreeSet<WaiterId>,
+    version: Option<Version>,
+    read: Option<ReadRoute>,
+    /// It needs another read. Unless one is under way, it is in the queue.
+    is_stale: bool,
+    may_be_written: bool,
+    /// No read has included this shard's latest record. A majority without it can still return the previous one.
+    has_local_write: bool,
+    /// When it is read without a write, in milliseconds of the wall clock.
+    reread_ms: Option<u64>,
+}
+
+/// All waiters of a shard's connections.
+#[derive(Default)]
+pub(crate) struct WatchTable {
+    keys: BTreeMap<Rc<KeyName>, WatchedKey>,
+    /// The number of keys of each token. Every write of a watched namespace looks its token up.
+    tokens: AHashMap<Token, u32>,
+    waiters: BTreeMap<WaiterId, Waiter>,
+    next_number: u64,
+    timers: BTreeSet<(Instant, WaiterId)>,
+    rereads: BTreeSet<(u64, Rc<KeyName>)>,
+    queue: VecDeque<Rc<KeyName>>,
+    /// The number of waiters of each namespace.
+    pub(crate) counts: BTreeMap<NamespaceId, u64>,
+    /// The memory of all keys and waiters.
+    pub(crate) bytes: usize,
+}
+
+impl Waiter {
+    fn due(&self) -> Instant {
+        self.wait_until.unwrap_or(self.deadline)
+    }
+}
+
+impl WatchedKey {
+    fn has_waiters(&self) -> bool {
+        !(self.unread.is_empty() && self.reading.is_empty() && self.idle.is_empty())
+    }
+
+    fn invalidate(&mut self, name: &Rc<KeyName>, cause: Cause, queue: &mut VecDeque<Rc<KeyName>>) {
+        self.may_be_written |= cause != Cause::Check;
+        self.has_local_write |= cause == Cause::LocalWrite;
+        if !std::mem::replace(&mut self.is_stale, true) && self.read.is_none() {
+            queue.push_back(Rc::clone(name));
+        }
+    }
+}
+
+impl WatchTable {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    pub(crate) fn insert(&mut self, connection: ConnectionKey, mut waiter: Waiter) {
+        let id = (connection, self.next_number);
+        self.next_number += 1;
+        let entry = self.keys.entry(waiter.name);
+        waiter.name = Rc::clone(entry.key());
+        let key = entry.or_insert_with_key(|name| {
+            self.bytes += KEY_BYTES + name.key.len();
+            *self.tokens.entry(name.token).or_default() += 1;
+            WatchedKey::default()
+        });
+        key.unread.insert(id);
+        key.invalidate(&waiter.name, Cause::Check, &mut self.queue);
+        self.bytes += WAITER_BYTES;
+        *self.counts.entry(waiter.name.namespace).or_default() += 1;
+        self.timers.insert((waiter.due(), id));
+        self.waiters.insert(id, waiter);
+    }
+
+    /// Removes a waiter, and returns where its answer goes.
+    pub(crate) fn remove(&mut self, id: WaiterId) -> Origin {
+        let waiter = self.waiters.remove(&id).expect("a waiter is removed once");
+        self.timers.remove(&(waiter.due(), id));
+        self.bytes -= WAITER_BYTES;
+        let count = self.counts.get_mut(&waiter.name.namespace).expect("it was counted");
+        *count -= 1;
+        if *count == 0 {
+            self.counts.remove(&waiter.name.namespace);
+        }
+        let key = self.keys.get_mut(&waiter.name).expect("a key outlives its waiters");
+        let was_listed = key.idle.remove(&id) || key.reading.remove(&id) || key.unread.remove(&id);
+        assert!(was_listed, "a waiter is in one set of its key");
+        self.free_if_unused(&waiter.name);
+        Origin::Connection(id.0, waiter.ticket)
+    }
+
+    pub(crate) fn remove_connection(&mut self, connection: ConnectionKey) {
+        while let Some((&id, _)) =
+            self.waiters.range((connection, 0)..=(connection, u64::MAX)).next()
+        {
+            drop(self.remove(id));
+        }
+    }
+
+    pub(crate) fn waiters(&self) -> impl Iterator<Item = (WaiterId, &KeyName)> {
+        self.waiters.iter().map(|(id, waiter)| (*id, &*waiter.name))
+    }
+
+    /// The first watched key from this token on.
+    pub(crate) fn first_from(&self, namespace: NamespaceId, token: Token) -> Option<&KeyName> {
+        let mut rest = self.keys.range(KeyName { namespace, token, key: Vec::new() }..);
+        rest.next().map(|(name, _)| &**name).filter(|it| it.namespace == namespace)
+    }
+
+    /// Makes the keys of a token stale. Returns whether there may be any.
+    #[inline]
+    pub(crate) fn invalidate(
+        &mut self,
+        namespace: NamespaceId,
+        token: Token,
+        cause: Cause,
+    ) -> bool {
+        let is_watched = self.tokens.contains_key(&token);
+        if is_watched {
+            self.invalidate_range(namespace, TokenRange { first: token, last: token }, cause);
+        }
+        is_watched
+    }
+
+    pub(crate) fn invalidate_range(
+        &mut self,
+        namespace: NamespaceId,
+        range: TokenRange,
+        cause: Cause,
+    ) {
+        let rest =
+            self.keys.range_mut(KeyName { namespace, token: range.first, key: Vec::new() }..);
+        rest.take_while(|(name, _)| name.namespace == namespace && name.token <= range.last)
+            .for_each(|(name, key)| key.invalidate(name, cause, &mut self.queue));
+    }
+
+    /// Lets the next read answer a waiter, whatever it finds.
+    pub(crate) fn end_wait(&mut self, id: WaiterId) {
+        let waiter = self.waiters.get_mut(&id).expect("it waits");
+        self.timers.remove(&(waiter.due(), id));
+        waiter.wait_until = None;
+        self.timers.insert((waiter.due(), id));
+        let key = self.keys.get_mut(&waiter.name).expect("a key outlives its waiters");
+        if key.idle.remove(&id) {
+            key.unread.insert(id);
+            key.invalidate(&waiter.name, Cause::Check, &mut self.queue);
+        }
+    }
+
+    pub(crate) fn next_timeout(&self, now: Instant, wall_ms: u64) -> Option<Instant> {
+        // The wall clock may be set meanwhile.
+        let nanos_until =
+            |ms: u64| ms.saturating_sub(wall_ms).saturating_mul(1_000_000).min(WATCH_POLL_NANOS);
+        let reread = self.rereads.first().map(|(ms, _)| now.after_nanos(nanos_until(*ms)));
+        self.timers.first().map(|(due, _)| *due).into_iter().chain(reread).min()
+    }
+
+    /// Handles the timers that are due. Returns the waiters whose deadline has passed.
+    pub(crate) fn expire(&mut self, now: Instant, wall_ms: u64) -> Vec<Origin> {
+        while self.rereads.first().is_some_and(|(ms, _)| *ms <= wall_ms) {
+            let (_, name) = self.rereads.pop_first().expect("it is due");
+            let key = self.keys.get_mut(&name).expect("a key outlives its timer");
+            key.reread_ms = None;
+            let cause = if key.has_local_write { Cause::Check } else { Cause::Change };
+            key.invalidate(&name, cause, &mut self.queue);
+        }
+        let mut late = Vec::new();
+        while let Some(&(_, id)) = self.timers.first().filter(|(due, _)| *due <= now) {
+            match self.waiters[&id].wait_until {
+                Some(_) => self.end_wait(id),
+                None => late.push(self.remove(id)),
+            }
+        }
+        late
+    }
+
+    /// Begins the read of the next stale key. If the key may be under a write, `first_replica` chooses another node for it.
+    pub(crate) fn begin_read<T>(
+        &mut self,
+        first_replica: impl Fn(&KeyName) -> Option<T>,
+    ) -> Option<(Rc<KeyName>, Option<T>)> {
+        loop {
+            let name = self.queue.pop_front()?;
+            let key = self.keys.get_mut(&name).expect("a queued key is kept");
+            key.is_stale = false;
+            if !key.has_waiters() {
+                self.free_if_unused(&name);
+                continue;
+            }
+            let other =
+                std::mem::take(&mut key.may_be_written).then(|| first_replica(&name)).flatten();
+            let route = if other.is_some() { ReadRoute::FirstReplica } else { ReadRoute::Usual };
+            assert!(key.read.replace(route).is_none(), "a key has one read at a time");
+            key.has_local_write &= route == ReadRoute::FirstReplica;
+            key.reading = std::mem::take(&mut key.unread);
+            return Some((name, other));
+        }
+    }
+
+    /// A read has found this value, or none. Returns the waiters that it answers.
+    pub(crate) fn read_succeeded(
+        &mut self,
+        name: &Rc<KeyName>,
+        found: Option<LiveValue>,
+        wall_ms: u64,
+    ) -> Vec<Origin> {
+        let key = self.keys.get_mut(name).expect("a key outlives its read");
+        let (version, mut answered) = (found.map(|it| it.version), Vec::new());
+        if std::mem::replace(&mut key.version, version) != version {
+            answered.extend(&key.idle);
+        }
+        for id in std::mem::take(&mut key.reading) {
+            let waiter = &self.waiters[&id];
+            if waiter.version != version || waiter.wait_until.is_none() {
+                answered.push(id);
+            }
+            key.idle.insert(id);
+        }
+        let reread_ms = match found.map_or(0, |it| it.expiry_ms) {
+            _ if key.has_local_write => Some(wall_ms + WATCH_REREAD_MS),
+            0 => None,
+            expiry_ms if expiry_ms > wall_ms => Some(expiry_ms),
+            // The clock of the replica is behind this one.
+            expiry_ms => Some(
+                wall_ms
+                    + (wall_ms - expiry_ms).clamp(WATCH_REREAD_MS, WATCH_POLL_NANOS / 1_000_000),
+            ),
+        };
+        if let Some(old) = std::mem::replace(&mut key.reread_ms, reread_ms) {
+            self.rereads.remove(&(old, Rc::clone(name)));
+        }
+        self.rereads.extend(reread_ms.map(|ms| (ms, Rc::clone(name))));
+        self.end_read(name, answered)
+    }
+
+    /// A read has failed. Returns the waiters that fail with it, because they could miss a change.
+    pub(crate) fn read_failed(&mut self, name: &Rc<KeyName>) -> Vec<Origin> {
+        let key = self.keys.get_mut(name).expect("a key outlives its read");
+        let mut failed = Vec::new();
+        if key.read == Some(ReadRoute::FirstReplica) {
+            key.unread.append(&mut key.reading);
+            (key.is_stale, key.may_be_written) = (true, false);
+        } else {
+            failed.extend(key.idle.iter().chain(&key.reading));
+        }
+        self.end_read(name, failed)
+    }
+
+    fn end_read(&mut self, name: &Rc<KeyName>, answered: Vec<WaiterId>) -> Vec<Origin> {
+        let origins = answered.into_iter().map(|id| self.remove(id)).collect();
+        let key = self.keys.get_mut(name).expect("a key outlives its read");
+        key.read = None;
+        self.queue.extend(key.is_stale.then(|| Rc::clone(name)));
+        self.free_if_unused(name);
+        origins
+    }
+
+    fn free_if_unused(&mut self, name: &Rc<KeyName>) {
+        let key = &self.keys[name];
+        if key.has_waiters() || key.is_stale || key.read.is_some() {
+            return;
+        }
+        if let Some(ms) = key.reread_ms {
+            self.rereads.remove(&(ms, Rc::clone(name)));
+        }
+        self.keys.remove(name);
+        self.bytes -= KEY_BYTES + name.key.len();
+        let count = self.tokens.get_mut(&name.token).expect("it was counted");
+        *count -= 1;
+        if *count == 0 {
+            self.tokens.remove(&name.token);
+        }
+    }
+}

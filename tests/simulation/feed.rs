@@ -26,6 +26,32 @@ fn mirrors_are_exact_under_all_faults() {
     assert!(cursors > 100, "{cursors}");
 }
 
+#[test]
+#[ignore = "slow"]
+fn linearizable_mirrors_and_watches_are_exact_under_all_faults() {
+    let run = |seed| {
+        FeedScenario::draw_linearizable(seed)
+            .run_with_watches()
+            .unwrap_or_else(|found| panic!("{found}"))
+    };
+    let (cursors, woken, tallies): (Vec<_>, Vec<_>, Vec<_>) =
+        feature_seeds("watches").map(run).collect();
+    assert_mostly_proved(tallies);
+    assert!(cursors.iter().sum::<usize>() > 100, "{cursors:?}");
+    assert!(woken.iter().sum::<u64>() > 50, "{woken:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn linearizable_records_are_sent_only_when_they_are_chosen() {
+    let shows_unchosen_value = |seed| {
+        let mut scenario = FeedScenario::draw_linearizable(seed);
+        scenario.feeds.disabled_rule = Some(FeedRule::ChosenRecords);
+        scenario.run().is_err_and(|found| found.contains("with the feed's values as reads"))
+    };
+    assert!((0..200).any(shows_unchosen_value));
+}
+
 /// A started cluster with one reader, whose clients put and delete 40 keys at W=1.
 fn cluster(
     nodes: u32,

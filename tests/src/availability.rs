@@ -246,7 +246,9 @@ impl AvailabilityScenario {
         };
         // The first reports are older than the Redis database.
         let last = reports.last().expect("some node has reported");
-        let is_right = match is_limited && row.needs == Need::Majority {
+        let lacks_majority = matches!(row.needs, Need::Majority | Need::MajorityAndWatermark)
+            && limits::is_limited(self.column.name, run.node_count, Need::Majority);
+        let is_right = match lacks_majority {
             true => is_unavailable(last),
             false => !reports.iter().any(is_unavailable),
         };

@@ -50,6 +50,7 @@ mod scans;
 pub(crate) mod scripted;
 mod services;
 pub(crate) mod users;
+mod watcher;
 mod wires;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,15 +2,19 @@
 //!
 //! Invariant: a scenario follows from its seed.
 
+use annulus_engine::options::Durability;
 use annulus_engine::sim::Rng;
+use annulus_net::wire::fields::{Level, OperationFlags};
 
 use crate::calls::Target;
 use crate::checker::Tally;
-use crate::cluster::{FeedOptions, LWW, SimCluster};
+use crate::cluster::{FeedOptions, LWW, REGISTERS, SimCluster};
 use crate::cluster_scenario::ClusterScenario;
 use crate::fault_plan::ScenarioEvent;
 
 const MS: u64 = 1_000_000;
+/// Clients that watch the keys of a linearizable feed.
+const WATCHERS: usize = 3;
 
 /// A scenario.
 #[derive(Clone, Debug)]
@@ -60,6 +64,27 @@ impl FeedScenario {
         FeedScenario { cluster, feeds }
     }
 
+    /// The same with the feed of a linearizable namespace, and with clients that watch its keys.
+    #[must_use]
+    pub fn draw_linearizable(seed: u64) -> FeedScenario {
+        let mut rng = Rng::new(seed ^ 0x3A7C);
+        let FeedScenario { mut cluster, mut feeds } = FeedScenario::draw(seed);
+        if seed.is_multiple_of(4) {
+            cluster = ClusterScenario::draw_with_drives(seed);
+        }
+        let options = &mut cluster.options;
+        // A single node with `periodic` durability can lose acknowledged writes.
+        if options.nodes == 1 {
+            options.durability = Durability::Sync;
+        }
+        (options.finalized, feeds.is_linearizable) = (true, true);
+        let (mix, keys) = (&mut options.mix, [3, 12][rng.index(2)]);
+        mix.targets =
+            vec![Target { namespace: REGISTERS, keys, weights: [5, 6, 3, 2, 3], ttl_one_in: 0 }];
+        (mix.levels, mix.flags) = (vec![Level::Default], vec![OperationFlags::default()]);
+        FeedScenario { cluster: cluster.with_expiring_registers(), feeds }
+    }
+
     /// Runs the scenario, and returns the number of cursors that were checked.
     ///
     /// # Errors
@@ -73,7 +98,18 @@ impl FeedScenario {
     /// # Errors
     /// A description of the violations.
     pub fn run_with_tally(&self) -> Result<(usize, Tally), String> {
+        self.run_with_watches().map(|(cursors, _, tally)| (cursors, tally))
+    }
+
+    /// Like [`Self::run_with_tally`], and also returns the number of watches that a write has ended.
+    ///
+    /// # Errors
+    /// A description of the violations.
+    pub fn run_with_watches(&self) -> Result<(usize, u64, Tally), String> {
         let mut cluster = SimCluster::new(&self.cluster.options);
+        if self.feeds.is_linearizable {
+            (0..WATCHERS).for_each(|_| cluster.add_watcher());
+        }
         cluster.add_feeds(self.feeds);
         cluster.start_in_turn();
         self.cluster.start_all(&mut cluster)?;
@@ -81,7 +117,7 @@ impl FeedScenario {
             self.stop_a_node(&mut cluster);
         }
         let stats = self.cluster.run_on(&mut cluster)?;
-        Ok((cluster.feed_cursors(), stats.tally))
+        Ok((cluster.feed_cursors(), cluster.woken_watches(), stats.tally))
     }
 
     /// Lets a node hand over, so that the first faults strike while cursors pass it.

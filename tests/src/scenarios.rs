@@ -70,6 +70,12 @@ pub const SCENARIOS: &[Scenario] = &[
         body: Body::Tallied(run_feed),
     },
     Scenario {
+        name: "watches",
+        feature_seeds: 0..8,
+        exhaustive_seeds: None,
+        body: Body::Tallied(run_watches),
+    },
+    Scenario {
         exhaustive_seeds: Some(AvailabilityScenario::TABLE_SEEDS),
         ..other("availability", run_availability, 0..AvailabilityScenario::IMPAIRMENTS)
     },
@@ -228,6 +234,13 @@ fn run_items(seed: u64) {
 
 fn run_feed(seed: u64) -> Tally {
     FeedScenario::draw(seed).run_with_tally().unwrap_or_else(|found| panic!("{found}")).1
+}
+
+fn run_watches(seed: u64) -> Tally {
+    FeedScenario::draw_linearizable(seed)
+        .run_with_tally()
+        .unwrap_or_else(|found| panic!("{found}"))
+        .1
 }
 
 fn run_availability(seed: u64) {

@@ -12,6 +12,8 @@ pub(super) enum Need {
     Majority,
     /// A timestamp up to which every node's writes are known.
     Watermark,
+    /// Both of these.
+    MajorityAndWatermark,
     /// All old replicas of a partition send their writes.
     OldReplicas,
     /// Those that stay can also advance their clocks.
@@ -53,6 +55,11 @@ pub(super) fn is_limited(column: &str, node_count: u32, needs: Need) -> bool {
         // The node may have acknowledged a write that no other node has, with any timestamp above its last promise. A
         // cursor or an `as_of` beyond that promise would claim to include the write.
         Need::Watermark => &[SILENT],
+        Need::MajorityAndWatermark => {
+            return [Need::Majority, Need::Watermark]
+                .iter()
+                .any(|it| is_limited(column, node_count, *it));
+        }
         // A new replica takes the place of an old one in quorums, so it must first have that replica's writes, and
         // the old one must have confirmed that it accepts no others. Only a removal of the node gives them up.
         Need::OldReplicas => &[SILENT, STOPPED],

@@ -4,6 +4,7 @@
 //! follow them, one after the other.
 
 mod missing_nodes;
+mod watches;
 
 use std::collections::BTreeMap;
 
@@ -26,6 +27,7 @@ use annulus_node::metadata::namespaces::{Mode, Schema, Settings};
 use futures_util::future::LocalBoxFuture;
 
 use self::missing_nodes::{copy_without_missing_nodes, follow_without_missing_nodes};
+use self::watches::watches;
 use super::limits::{Need, is_limited};
 use super::session::{Failure, Outcome, Reply, Session, expect};
 use super::{MS, Run, SECOND};
@@ -53,7 +55,7 @@ pub(super) struct Row {
 pub(super) enum Namespace {
     Keys(Mode),
     Items,
-    Feed,
+    Feed(Mode),
     Shared(&'static str),
 }
 
@@ -79,6 +81,8 @@ pub(super) struct Before {
 const LWW_KEYS: Namespace = Namespace::Keys(Mode::Lww);
 const SIBLING_KEYS: Namespace = Namespace::Keys(Mode::Siblings);
 const REGISTER_KEYS: Namespace = Namespace::Keys(Mode::Linearizable);
+const LWW_FEED: Namespace = Namespace::Feed(Mode::Lww);
+const REGISTER_FEED: Namespace = Namespace::Feed(Mode::Linearizable);
 const DEFAULT: Namespace = Namespace::Shared("default");
 const REDIS: Namespace = Namespace::Shared("redis-0");
 
@@ -112,11 +116,15 @@ pub(super) const ROWS: &[Row] = &[
     client!("scans-siblings", Quorum, SIBLING_KEYS, scans),
     client!("scans-linearizable", Majority, REGISTER_KEYS, scans),
     client!("ranges", Quorum, Namespace::Items, ranges),
-    client!("feed-records", Quorum, Namespace::Feed, feed_records),
-    client!("feed-cursor", Watermark, Namespace::Feed, feed_cursor),
-    client!("feed-copy", Watermark, Namespace::Feed, feed_copy),
-    client!("feed-cursor-missing", Quorum, Namespace::Feed, follow_without_missing_nodes),
-    client!("feed-copy-missing", Quorum, Namespace::Feed, copy_without_missing_nodes),
+    client!("feed-records", Quorum, LWW_FEED, feed_records),
+    client!("feed-cursor", Watermark, LWW_FEED, feed_cursor),
+    client!("feed-copy", Watermark, LWW_FEED, feed_copy),
+    client!("feed-cursor-missing", Quorum, LWW_FEED, follow_without_missing_nodes),
+    client!("feed-copy-missing", Quorum, LWW_FEED, copy_without_missing_nodes),
+    client!("feed-records-linearizable", Majority, REGISTER_FEED, feed_records),
+    client!("feed-cursor-linearizable", MajorityAndWatermark, REGISTER_FEED, feed_cursor),
+    client!("feed-copy-linearizable", Majority, REGISTER_FEED, copy_without_missing_nodes),
+    client!("watches", Majority, REGISTER_KEYS, watches),
     client!("bounded-staleness", Watermark, LWW_KEYS, bounded_staleness),
     client!("redis-commands", Majority, REDIS, redis_commands),
     client!("redis-transactions", Majority, REDIS, redis_transactions),
@@ -147,8 +155,8 @@ impl Row {
     pub(super) fn create_namespace(&self, mut schema: Schema) -> Schema {
         let mode = match self.namespace {
             Namespace::Shared(_) => return schema,
-            Namespace::Keys(mode) => mode,
-            Namespace::Items | Namespace::Feed => Mode::Lww,
+            Namespace::Keys(mode) | Namespace::Feed(mode) => mode,
+            Namespace::Items => Mode::Lww,
         };
         let usual = schema.get(LWW).expect("it always exists").settings();
         let settings = Settings { mode: Some(mode), availability: None, ..usual };
@@ -159,7 +167,7 @@ impl Row {
             return created.expect("the cluster is finalized").changed.expect("it is new");
         }
         schema.create(self.name, &settings, Compression::Lz4).expect("the name is free");
-        if let Namespace::Feed = self.namespace {
+        if let Namespace::Feed(_) = self.namespace {
             schema.set_feed(self.name, 3_600_000, WallMicros(1)).expect("the cluster is finalized");
         }
         schema
@@ -170,11 +178,11 @@ impl Row {
         let keys = match self.namespace {
             Namespace::Shared(_) => return Ok(Before::default()),
             Namespace::Items => items(0..KEYS),
-            Namespace::Keys(_) | Namespace::Feed => keys("old", KEYS),
+            Namespace::Keys(_) | Namespace::Feed(_) => keys("old", KEYS),
         };
         put_all(&mut session, &keys).await?;
         let mut before = Before { keys, cursor: Watermark::default() };
-        if let Namespace::Feed = self.namespace {
+        if let Namespace::Feed(_) = self.namespace {
             let mut mirror = Mirror::new(&session, &Before::default(), Until::CaughtUp);
             mirror.follow(&mut session, |it| it.reader.is_finished()).await?;
             before.cursor = mirror.reader.cursor().expect("the reader has finished");

@@ -11,9 +11,9 @@ use annulus_engine::model::Timestamp;
 use annulus_net::wire::changes::Exceptions;
 use annulus_net::wire::fields::Version;
 
-use super::Violation;
 use super::ledger::{Ledger, Write};
-use crate::history::History;
+use super::{Violation, origin, register};
+use crate::history::{Answer, Call, Event, History, Reading, Seen};
 
 /// The state of a mirror when it received a cursor.
 #[derive(Clone, Debug)]
@@ -32,6 +32,31 @@ pub struct Checkpoint {
 #[must_use]
 pub fn check(history: &History, checkpoints: &[Checkpoint]) -> Vec<Violation> {
     check_with_exceptions(history, checkpoints.iter().map(|it| (it, Exceptions::default())))
+}
+
+/// Checks that a get could have returned each linearizable value by the time at which a feed delivered it.
+pub(crate) fn check_chosen(history: &History, deliveries: &BTreeMap<Seen, u64>) -> Vec<Violation> {
+    let mut reads = Vec::new();
+    for (seen, &returned) in deliveries {
+        let put = history.put_of(seen.value).expect("the bytes of the value were verified");
+        // An earlier acknowledgement has proved it.
+        if put.receipt().is_none_or(|it| it.version != seen.version || returned < put.returned) {
+            let answer = Answer::Values(Reading { values: vec![*seen], ..Reading::default() });
+            reads.push(Event { returned, call: Call::Get, answer, ..*put });
+        }
+    }
+    if reads.is_empty() {
+        return Vec::new();
+    }
+    let mut history = history.clone();
+    history.events.extend(reads);
+    let found = origin::check(&history).into_iter().chain(register::check(&history));
+    let of_feed = |it: Violation| Violation {
+        checker: "feed",
+        what: format!("with the feed's values as reads, {}", it.what),
+        ..it
+    };
+    found.map(of_feed).collect()
 }
 
 /// The keys with a write that may have been lost with its only disks, and that no surviving write has replaced.

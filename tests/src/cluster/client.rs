@@ -13,6 +13,7 @@ use annulus_engine::sim::Rng;
 use annulus_net::client_connection::{ClientConnection, Event as WireEvent};
 use annulus_net::wire::fields::OnceId;
 use annulus_net::wire::hello::{FEATURE_DEADLINE, FEATURE_ONCE, Hello};
+use annulus_net::wire::operation::Operation;
 use annulus_net::wire::request::Outgoing;
 use annulus_net::wire::status::{Class, Status};
 use annulus_node::ConnectionKey;
@@ -21,6 +22,7 @@ use super::REGISTERS;
 use super::burst::Burst;
 use super::history_log::{HistoryLog, OwnedRequest, PendingCall};
 use super::scans::{PendingScan, ScanMix};
+use super::watcher::Watcher;
 use crate::calls::{CallMix, Calls, PlannedCall, Verb};
 use crate::history::EventId;
 use crate::network::ShardAddress;
@@ -105,6 +107,8 @@ pub(super) struct Client {
     pub(super) bursts: Vec<NamespaceId>,
     pub(super) scans: Option<ScanMix>,
     pub(super) credential: Vec<u8>,
+    /// If set, it sends each get as a WATCH.
+    pub(super) watcher: Option<Watcher>,
     burst: Option<Burst>,
     pub(super) bursts_made: u64,
     /// When it acts next, if nothing arrives earlier.
@@ -144,6 +148,7 @@ impl Client {
             bursts: Vec::new(),
             scans: None,
             credential: Vec::new(),
+            watcher: None,
             burst: None,
             bursts_made: 0,
             next_at,
@@ -332,11 +337,19 @@ impl Client {
             let client = u64::from(self.number);
             request.once = Some(OnceId { client, number: self.last_number });
         }
-        let deadline = now.after_nanos(plan.deadline_ms * MS);
+        let watch = match (&self.watcher, request.operation()) {
+            (Some(watcher), Operation::Get(get)) => {
+                Some(watcher.request(plan.key, &get, &mut self.rng))
+            }
+            _ => None,
+        };
+        let (wait_ms, watch) = watch.map(|it| (u64::from(it.wait_ms), it.to_vec())).unzip();
+        let deadline = now.after_nanos((plan.deadline_ms + wait_ms.unwrap_or(0)) * MS);
         let mut out = Vec::new();
-        let outgoing = match &scan {
-            Some(scan) => Outgoing::Scan(scan.request()),
-            None => Outgoing::Operation(request.operation()),
+        let outgoing = match (&scan, &watch) {
+            (Some(scan), _) => Outgoing::Scan(scan.request()),
+            (None, Some(watch)) => Outgoing::Changes(watch),
+            (None, None) => Outgoing::Operation(request.operation()),
         };
         match connection.wire.send(now, deadline, 0, &outgoing, &mut out) {
             Ok(id) => {
@@ -443,7 +456,7 @@ impl Client {
         for (id, status, body) in answered {
             let burst = self.burst.as_mut();
             if !burst.is_some_and(|burst| burst.answered(id, status, &body)) {
-                self.answered(id, status, &body, now, history_log);
+                self.answered(id, status, &body, now, history_log, actions);
             }
         }
         if let Some(burst) = self.burst.take_if(|burst| burst.is_over()) {
@@ -470,6 +483,7 @@ impl Client {
         body: &[u8],
         now: Instant,
         history_log: &mut HistoryLog,
+        actions: &mut Vec<ClientAction>,
     ) {
         let Some(waiting) = self.waiting.take_if(|waiting| waiting.id == id) else { return };
         let (is_alone, is_answered) = (waiting.copies == 1, status.class() == Class::Answered);
@@ -502,6 +516,13 @@ impl Client {
             }
             None => history_log.end(&waiting.call, now, status, body),
         };
+        if let Some(watcher) = &mut self.watcher
+            && let Some((_, history)) = history_log.histories().find(|(id, _)| *id == REGISTERS)
+            && let Some(what) = watcher.answered(history, waiting.call.event)
+        {
+            let (node, since) = (history.events[waiting.call.event].node, waiting.call.invoked);
+            actions.push(ClientAction::Overdue { node, since, what });
+        }
         let context_key = (waiting.call.namespace, waiting.call.key);
         let wanted = self.calls.mix().contexts_of_writes || waiting.call.is_read;
         if let Some(context) = context.filter(|_| wanted) {

@@ -11,13 +11,14 @@ use annulus_engine::model::{Instant, NamespaceId, Record, RecordRef, Timestamp, 
 use annulus_engine::shard::ScanRequest;
 use annulus_net::wire::changes::Exceptions;
 use annulus_net::wire::status::Status;
-use annulus_node::{ConnectionKey, FeedRule};
+use annulus_node::{ConnectionKey, FeedRule, with_client_record};
 
 use self::reader::Reader;
-use super::client::ClientAction;
+use super::client::{Client, ClientAction};
 use super::history_log::key_name;
+use super::watcher::Watcher;
 use super::wires::Output;
-use super::{FEW, LWW, SimCluster, host};
+use super::{FEW, LWW, REGISTERS, SimCluster, host};
 use crate::checker::{self, Violation};
 
 /// The numbers of the readers: above those of operators, and below those of Redis clients.
@@ -30,8 +31,10 @@ const SKEW_US_MAX: u64 = 600_000_000;
 const START_NANOS: u64 = 2_000_000_000;
 /// Time for a node to notice that another one is down, in nanoseconds.
 const LINK_NANOS: u64 = 60_000_000;
+/// The longest pause between two watches of a client, in nanoseconds.
+const WATCHER_PAUSE_NANOS: u64 = 20_000_000;
 
-/// The change feeds of the last-write-wins namespaces, and their readers.
+/// The change feeds of a cluster, and their readers.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct FeedOptions {
@@ -51,6 +54,8 @@ pub struct FeedOptions {
     pub allows_missing_nodes: bool,
     /// Whether readers always end when they have caught up, and then start again.
     pub catches_up: bool,
+    /// Whether the linearizable namespace has the feed, instead of the last-write-wins namespaces.
+    pub is_linearizable: bool,
     /// Keys of each namespace.
     keys: u32,
 }
@@ -67,6 +72,7 @@ impl Default for FeedOptions {
             disabled_rule: None,
             allows_missing_nodes: false,
             catches_up: false,
+            is_linearizable: false,
             keys: 0,
         }
     }
@@ -111,8 +117,10 @@ impl SimCluster {
         let mut schema =
             (**self.common.schemas[0].as_ref().expect("the first node is a member")).clone();
         let keys = self.mix.targets.iter().map(|target| target.keys).max().unwrap_or(0);
-        let found = [LWW, FEW].map(|id| schema.get(id).map(|it| (id, it.name.clone())));
-        for namespace in found.into_iter().flatten() {
+        let ids: &[_] = if options.is_linearizable { &[REGISTERS] } else { &[LWW, FEW] };
+        let found: Vec<_> =
+            ids.iter().filter_map(|id| Some((*id, schema.get(*id)?.name.clone()))).collect();
+        for namespace in found {
             schema
                 .set_feed(&namespace.1, options.retention_ms, WallMicros(1))
                 .expect("a finalized cluster");
@@ -135,6 +143,24 @@ impl SimCluster {
         self.common.generations.borrow_mut().note(host::node_id(0), &schema);
         self.common.schemas.iter_mut().flatten().for_each(|first| *first = Rc::clone(&schema));
         self.common.disabled_feed_rule = options.disabled_rule;
+    }
+
+    /// Adds a client that only watches linearizable keys.
+    pub(crate) fn add_watcher(&mut self) {
+        let mut mix = self.mix.clone();
+        mix.targets.retain(|target| target.namespace == REGISTERS);
+        mix.targets.iter_mut().for_each(|target| target.weights = [1, 0, 0, 0, 0]);
+        let (number, seed) =
+            (u32::try_from(self.clients.len()).expect("a few clients"), self.rng.next_u64());
+        let mut client =
+            Client::new(number, self.node_count(), seed, &mix, WATCHER_PAUSE_NANOS, self.now());
+        (client.watcher, client.credential) = (Some(Watcher::default()), self.credential.clone());
+        self.clients.push(client);
+    }
+
+    /// The number of watches that a write has ended.
+    pub(crate) fn woken_watches(&self) -> u64 {
+        self.clients.iter().filter_map(|client| Some(client.watcher.as_ref()?.woken)).sum()
     }
 
     /// Turns off a rule of the change feed on the nodes that start from now on.
@@ -208,7 +234,10 @@ impl SimCluster {
         let (_, history) = self.histories().find(|(id, _)| *id == reader.namespace)?;
         // The mirror may have a write that was lost with its only disks.
         let exempt: Vec<_> = checker::feed::keys_with_lost_writes(history).map(key_name).collect();
-        let stored = self.newest_records(reader.namespace);
+        let mut stored = self.newest_records(reader.namespace);
+        for record in stored.values_mut().filter(|_| reader.namespace == REGISTERS) {
+            *record = with_client_record(&record.as_ref(), |it| it.to_owned());
+        }
         // A node whose clock is ahead may have purged a record that expires soon.
         let now = WallMicros(history.latest_wall_us(0, self.now().0));
         let live = |records: &BTreeMap<Vec<u8>, Record>| -> Vec<_> {
@@ -285,6 +314,7 @@ impl SimCluster {
                 let checkpoints =
                     reader.checkpoints.iter().map(|(it, exceptions)| (it, *exceptions));
                 found.extend(checker::feed::check_with_exceptions(history, checkpoints));
+                found.extend(checker::feed::check_chosen(history, &reader.deliveries));
             }
             let violation = |what: &String| Violation {
                 checker: "feed",

@@ -48,7 +48,7 @@ impl ClusterScenario {
 
     /// Gives TTLs to the linearizable keys of every third seed. A value can return if the cluster's clock is set back, so
     /// this skips the seeds that set back the clock of a single node, or many clocks long after an expiry.
-    pub(super) fn with_expiring_registers(mut self) -> ClusterScenario {
+    pub(crate) fn with_expiring_registers(mut self) -> ClusterScenario {
         let is_set_back = match self.options.nodes {
             1 => self.severity.skew_us + self.steps > 0,
             _ => self.steps > 0 && self.chapters > 1,

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use annulus_engine::model::{Instant, NamespaceId, Record, RecordRef, Timestamp};
+use annulus_engine::model::{Instant, Kind, NamespaceId, Record, RecordRef, Timestamp};
 use annulus_engine::sim::Rng;
 use annulus_net::changes_reader::{ChangesReader, LaneId, Until};
 use annulus_net::client_connection::{ClientConnection, Event as WireEvent};
@@ -20,8 +20,9 @@ use annulus_node::ConnectionKey;
 use super::FeedOptions;
 use crate::checker::feed::Checkpoint;
 use crate::cluster::client::ClientAction;
-use crate::cluster::history_log::key_name;
+use crate::cluster::history_log::{key_name, value_of};
 use crate::cluster::wires::Output;
+use crate::history::Seen;
 
 const MS: u64 = 1_000_000;
 /// Deadline of a request, and of a connection's HELLO.
@@ -61,6 +62,8 @@ pub(super) struct Reader {
     is_finishing: bool,
     pub(super) is_stopped: bool,
     pub(super) checkpoints: Vec<(Checkpoint, Exceptions)>,
+    /// When it first received each linearizable value.
+    pub(super) deliveries: BTreeMap<Seen, u64>,
     /// Cursors that were refused, by status.
     pub(super) refusals: BTreeMap<Status, u64>,
     pub(super) last_failure: String,
@@ -96,6 +99,7 @@ impl Reader {
             is_finishing: false,
             is_stopped: false,
             checkpoints: Vec::new(),
+            deliveries: BTreeMap::new(),
             refusals: BTreeMap::new(),
             last_failure: String::new(),
             wrong: Vec::new(),
@@ -307,17 +311,33 @@ impl Reader {
 
     fn apply(&mut self, records: &[RecordRef<'_>], now: Instant, actions: &mut Vec<ClientAction>) {
         for record in records {
-            if record.timestamp <= self.cursor.map_or(Timestamp::ZERO, |it| it.timestamp) {
+            let known = self.mirror.get(record.key).map(|it| it.as_ref().version());
+            let is_new = known < Some(record.version());
+            // A linearizable record keeps its version under a new ballot. A full copy can lack one that was purged.
+            let may_be_purged =
+                known.is_none() && (record.kind == Kind::Delete || record.expiry_ms > 0);
+            let may_repeat = self.options.is_linearizable && (!is_new || may_be_purged);
+            if !may_repeat
+                && record.timestamp <= self.cursor.map_or(Timestamp::ZERO, |it| it.timestamp)
+            {
                 self.wrong.push(format!(
                     "a record of {:?} follows cursor {:?}",
                     record.timestamp, self.cursor
                 ));
             }
-            if self
-                .mirror
-                .get(record.key)
-                .is_none_or(|known| known.as_ref().version() < record.version())
-            {
+            if self.options.is_linearizable && record.kind == Kind::Put {
+                let (version, expiry_ms) = (record.version().into(), record.expiry_ms);
+                match value_of(&record.value.side_by_side()) {
+                    Ok(value) => {
+                        _ = self
+                            .deliveries
+                            .entry(Seen { version, value, expiry_ms })
+                            .or_insert(now.0)
+                    }
+                    Err(wrong) => self.wrong.push(wrong),
+                }
+            }
+            if is_new {
                 self.mirror.insert(record.key.to_vec(), record.to_owned());
             }
         }

@@ -221,6 +221,8 @@ pub(super) async fn open(
             overfull_keys: RefCell::default(),
             client_keys: RefCell::default(),
         };
+        // The operator has not chosen the conditions of a restore.
+        destination.namespace.allow_inexact_conditions();
         destinations.insert(NamespaceId(stored.id), destination);
     }
     Ok(destinations)

@@ -2,15 +2,17 @@
 //!
 //! [`Client`] is asynchronous and runs on any executor: its own threads do the I/O and wake its
 //! futures. [`BlockingClient`] is the same without `async`. Both are cheap to clone and share
-//! their connections. A client uses three threads whatever the size of the cluster, and opens
+//! their connections. A client uses three threads whatever the size of the cluster, and one for locks. It opens
 //! connections on demand, up to [a limit](Client::set_connections_max).
 //!
 //! Invariants: a request that may have been applied is never resent unless that is harmless; no
 //! operation outlives its deadline; every error reports whether the request may have been applied
 //! ([`Error::class`]).
 
+mod add;
 mod addresses;
 mod at_exit;
+mod background;
 mod batch_once;
 mod blocking;
 mod budget;
@@ -29,10 +31,13 @@ mod health;
 mod hedge;
 mod identity;
 mod items;
+mod latch;
 mod link;
+mod lock;
 mod login;
 mod map;
 mod metrics;
+mod modes;
 mod namespace;
 mod nodes;
 mod once;
@@ -40,6 +45,7 @@ mod order;
 mod page_stream;
 #[doc(hidden)]
 pub mod pem;
+mod persistent;
 mod poller;
 mod pool;
 mod race;
@@ -59,6 +65,7 @@ mod timer;
 mod tls;
 mod types;
 mod update;
+mod watch;
 mod workers;
 
 use std::io::Write as _;
@@ -77,6 +84,7 @@ pub use blocking::{BlockingClient, BlockingNamespace, Pipeline, Records};
 pub use changes::{ChangeBatch, ChangeBatches, ChangeFeed, ChangesOptions};
 pub use cursor::{Cursor, InvalidCursor};
 pub use items::{DeleteRangeError, Items, item_key, split_item_key};
+pub use lock::{BlockingLock, Lock, LockOptions};
 pub use login::parse_url;
 pub use metrics::ClientMetrics;
 pub use namespace::{Namespace, Resolver};
@@ -88,6 +96,7 @@ pub use types::{
     BatchAnswer, BatchOperation, ClientOptions, Context, Error, Preset, Read, ReadOptions, Result,
     Sibling, WriteOptions, Written,
 };
+pub use watch::{BlockingWatch, Watch};
 
 pub use annulus_wire::login::Login;
 use fork::Owner;
@@ -206,7 +215,8 @@ impl Client {
     }
 
     /// Closes the connections of this client, its clones and its namespaces. Operations in flight
-    /// keep their connections until they end; later operations fail with [`Error::Unreachable`].
+    /// keep their connections until they end; later operations fail with [`Error::Unreachable`], as do watches.
+    /// Locks are lost, and expire.
     ///
     /// Dropping the last of these handles closes the connections too.
     pub async fn close(&self) {

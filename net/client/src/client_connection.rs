@@ -2,7 +2,7 @@
 //! replies out. The sans-I/O counterpart of `server_connection.rs`.
 //!
 //! Invariant: every request ends in exactly one event, a reply or a timeout, or is still in
-//! [`ClientConnection::pending`]; the unanswered requests never exceed the server's window, and the
+//! [`ClientConnection::pending`]; the unanswered requests other than WATCH never exceed the server's window, and the
 //! memory that the server can make it use is bounded.
 
 use std::cmp::Reverse;
@@ -16,6 +16,7 @@ use annulus_wire::frame::{EVENT, FRAME_BODY_MAX, FrameError, FrameHeader, Opcode
 use annulus_wire::hello::{
     FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_NO_CONTEXT, FEATURE_ONCE, Hello, Welcome,
 };
+use annulus_wire::internal::Watch;
 use annulus_wire::request::{DecodeContext, Outgoing};
 use annulus_wire::response::decode_failure;
 use annulus_wire::slices::{FrameWriter, Gathered, Head, Reassembly, ReassemblyLimits};
@@ -145,6 +146,7 @@ struct Pending {
     opcode: u8,
     /// Timed out: the reply will be dropped, but the server still counts the request.
     given_up: bool,
+    is_watch: bool,
 }
 
 /// The client's side of one connection.
@@ -156,6 +158,9 @@ pub struct ClientConnection {
     /// Ordered, so that the same events give the same history.
     pending: BTreeMap<u32, Pending>,
     pending_bytes: usize,
+    /// The CHANGES requests in `pending`, and those of them that are a WATCH.
+    changes_count: usize,
+    watch_count: usize,
     waiting: usize,
     /// Deadlines of requests; entries of answered ones are skipped when they come up.
     deadlines: BinaryHeap<Reverse<(Instant, u32)>>,
@@ -186,6 +191,8 @@ impl ClientConnection {
             writer: FrameWriter::default(),
             pending: BTreeMap::new(),
             pending_bytes: 0,
+            changes_count: 0,
+            watch_count: 0,
             waiting: 0,
             deadlines: BinaryHeap::new(),
             next_id: 0,
@@ -237,8 +244,8 @@ impl ClientConnection {
         if size > context.request_size_max() {
             return Err(Unsent::TooBig { limit: context.request_size_max() as u64 });
         }
-        let full = self.pending.len() >= self.window as usize
-            || (self.pending_bytes + size > bytes_max && !self.pending.is_empty());
+        let full = self.in_window() >= self.window as usize
+            || (self.pending_bytes + size > bytes_max && !self.is_idle());
         if full && !matches!(request, Outgoing::Hello(_)) {
             return Err(Unsent::WindowFull);
         }
@@ -358,14 +365,18 @@ impl ClientConnection {
         self.waiting
     }
 
-    /// Whether the server has answered every request, including those that timed out.
+    /// Whether the server has answered every request of the window, including those that timed out.
     pub(crate) fn is_idle(&self) -> bool {
-        self.pending.is_empty()
+        self.in_window() == 0
+    }
+
+    fn in_window(&self) -> usize {
+        self.pending.len() - self.watch_count
     }
 
     /// Whether a request has no reply that the server would have sent at once. A change feed waits on purpose.
     pub(crate) fn awaits_prompt_reply(&self) -> bool {
-        self.pending.values().any(|it| it.opcode != Opcode::Changes.request())
+        self.pending.len() > self.changes_count
     }
 
     /// Whether the request has no reply yet, even if it has timed out.
@@ -384,7 +395,7 @@ impl ClientConnection {
         if self.closing || self.limits.is_none() {
             return 0;
         }
-        (self.window as usize).saturating_sub(self.pending.len())
+        (self.window as usize).saturating_sub(self.in_window())
     }
 
     /// Whether the server is closing the connection.
@@ -422,8 +433,14 @@ impl ClientConnection {
         let opcode = request.opcode().request();
         let head = Head { request_id: id, opcode, ..head };
         self.writer.message(out, head, size, |out| request.encode(out));
-        let cost = u32::try_from(size).unwrap_or(u32::MAX);
-        self.pending.insert(id, Pending { sent, cost, known: head.code, opcode, given_up: false });
+        let is_watch = matches!(request, Outgoing::Changes(body) if Watch::is_watch(body));
+        self.changes_count += usize::from(opcode == Opcode::Changes.request());
+        self.watch_count += usize::from(is_watch);
+        let cost = if is_watch { 0 } else { u32::try_from(size).unwrap_or(u32::MAX) };
+        self.pending.insert(
+            id,
+            Pending { sent, cost, known: head.code, opcode, given_up: false, is_watch },
+        );
         self.pending_bytes += cost as usize;
         self.waiting += 1;
         // Answered requests leave their entry behind; sweep before they outnumber the others.
@@ -471,6 +488,8 @@ impl ClientConnection {
             return Err(Malformed("reply to an unknown request").into());
         };
         self.pending_bytes -= pending.cost as usize;
+        self.changes_count -= usize::from(pending.opcode == Opcode::Changes.request());
+        self.watch_count -= usize::from(pending.is_watch);
         self.window = header.time_or_window.max(1);
         if header.flags & flag::OLD_MAP != 0 {
             visit(Event::OldMap { known: pending.known });

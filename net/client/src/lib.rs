@@ -108,6 +108,9 @@
 //! # Ok(()) }
 //! ```
 //!
+//! A linearizable namespace also offers [counters](Namespace::add), [watches](Namespace::watch) and
+//! [locks](Namespace::lock).
+//!
 //! # Authentication and TLS
 //!
 //! Pass the line that `annulus user add` prints to [`Client::connect_url`], or to [`parse_url`] if you need other
@@ -145,6 +148,7 @@ pub use client::{
     RangeOptions, RangeReader, Read, ReadOptions, Records, Resolver, Result, ScanOptions, Scanner,
     Sibling, Tls, WriteOptions, Written, block_on, item_key, split_item_key,
 };
+pub use client::{BlockingLock, BlockingWatch, Lock, LockOptions, Watch};
 pub use client::{ChangeBatch, ChangeBatches, ChangeFeed, ChangesOptions, Cursor, InvalidCursor};
 pub use client::{ClientMetrics, PageStream, parse_url};
 #[doc(hidden)]

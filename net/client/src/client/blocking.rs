@@ -11,7 +11,7 @@ use std::task::{Context as TaskContext, Poll, Waker};
 use std::time::Duration;
 
 use annulus_model::{Record, Token};
-use annulus_wire::hello::Welcome;
+use annulus_wire::hello::{Mode, Welcome};
 
 use super::fork::Process;
 use super::link::Flush;
@@ -134,6 +134,12 @@ impl BlockingNamespace {
         resolver: impl Fn(&[Sibling]) -> Vec<u8> + Send + Sync + 'static,
     ) -> BlockingNamespace {
         BlockingNamespace { namespace: self.namespace.with_resolver(resolver) }
+    }
+
+    /// As [`Namespace::mode`].
+    #[must_use]
+    pub fn mode(&self) -> Mode {
+        self.namespace.mode()
     }
 
     /// As [`Namespace::get`].

@@ -8,7 +8,7 @@
 //! lists it. The IDs of a cluster only increase. A handle also keeps its kind: it does not follow its name from a
 //! namespace of ordered items to an ordinary one, or back, because its keys would change their meaning.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_model::{Instant, NamespaceId, Token};
@@ -38,6 +38,8 @@ pub(super) struct Identity {
     name_hash: u64,
     /// The ID in the upper half, and the mode in the lowest byte.
     latest: AtomicU64,
+    /// The client has warned that conditions are not exact here.
+    pub(super) has_warned: AtomicBool,
 }
 
 impl Identity {
@@ -50,6 +52,7 @@ impl Identity {
             first_id: found.id,
             name_hash: Token::of_key(name.as_bytes(), 0).0,
             latest: AtomicU64::new(pack(found.id, found.mode)),
+            has_warned: AtomicBool::new(false),
         })
     }
 
@@ -67,7 +70,7 @@ impl Identity {
 
     /// Adopts the namespace that the client's list has under this name, if that one is newer. Returns
     /// whether the list has the name.
-    fn learn(&self, client: &Client) -> bool {
+    pub(super) fn learn(&self, client: &Client) -> bool {
         let listed = client.pool.namespace(&self.name);
         let Some((id, mode)) = listed.filter(|(id, _)| id.has_items() == self.first_id.has_items())
         else {

@@ -519,6 +519,11 @@ impl Link {
         self.shared.lock().read_count
     }
 
+    /// When the node last sent something.
+    pub(super) fn received_at(&self) -> Instant {
+        self.shared.lock().received_at
+    }
+
     /// Releases the lock, and makes sure that the timer checks the link's deadlines.
     fn keep_ticking(&self, mut state: MutexGuard<'_, State>) {
         let was_ticked = std::mem::replace(&mut state.is_ticked, true);

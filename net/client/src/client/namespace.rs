@@ -20,7 +20,7 @@ use super::identity::{Follower, Identity, may_be_outdated};
 use super::order::{Intent, KeyUse, OrderGuard};
 use super::resend::Resender;
 use super::scan::{ScanOptions, Scanner};
-use super::target::{Target, check_absent};
+use super::target::{Mutation, Target, check_absent};
 use super::types::{
     BatchAnswer, BatchOperation, Error, Read, ReadOptions, Result, Sibling, WriteOptions, Written,
 };
@@ -40,7 +40,7 @@ pub struct Namespace {
     pub(super) client: Client,
     pub(super) identity: Arc<Identity>,
     pub(super) resolver: Option<Resolver>,
-    /// An update that holds the turn of its key uses this handle, so reads and writes do not wait for one.
+    /// Reads and writes do not wait for the turn of their key: for watches, locks, and an update that holds the turn.
     pub(super) has_turn: bool,
 }
 
@@ -106,7 +106,7 @@ impl Namespace {
                 // Without the condition, the write would bring back values that were deleted after the read.
                 let options = WriteOptions { ttl: ttl_of(&read), ..WriteOptions::default() }
                     .if_unchanged(&read);
-                match self.put_with(key, &value, &options).await {
+                match self.write(key, Mutation::Put(&value), &options).await {
                     Ok(_) | Err(Error::ConditionFailed { .. } | Error::Refused { .. }) => {
                         Ok(Some(value))
                     }
@@ -157,7 +157,8 @@ impl Namespace {
         value: &[u8],
         options: &WriteOptions,
     ) -> Result<Written> {
-        self.write(key, Some(value), options).await
+        self.note_condition(options.condition);
+        self.write(key, Mutation::Put(value), options).await
     }
 
     /// Deletes a key. It is no error if the key is absent.
@@ -175,7 +176,8 @@ impl Namespace {
     /// [`Error::ConditionFailed`] when the condition is false; otherwise see [`Error`].
     pub async fn delete_with(&self, key: &[u8], options: &WriteOptions) -> Result<Written> {
         if options.condition != Condition::IfAbsent {
-            return self.write(key, None, options).await;
+            self.note_condition(options.condition);
+            return self.write(key, Mutation::Delete, options).await;
         }
         check_absent(self.read(key, &options.of_read()).await?)
     }
@@ -266,11 +268,10 @@ impl Namespace {
         Ok(())
     }
 
-    /// Writes a value, or deletes the key.
-    async fn write(
+    pub(super) async fn write(
         &self,
         key: &[u8],
-        value: Option<&[u8]>,
+        mutation: Mutation<'_>,
         options: &WriteOptions,
     ) -> Result<Written> {
         let client = self.client.local()?;
@@ -279,10 +280,13 @@ impl Namespace {
             let _turn = self.turn(&client, key, Intent::Write, deadline).await?;
             self.connect_after_fork(&client, deadline).await?;
             let mut follower = Follower::new(&self.identity, &client, deadline);
+            if let Mutation::Add(_) = mutation {
+                self.require_linearizable(&client, "add", deadline).await?;
+            }
             let mut options = Cow::Borrowed(options);
             loop {
                 let target = self.target(&client);
-                let error = match target.write(key, value, &options, deadline).await {
+                let error = match target.write(key, mutation, &options, deadline).await {
                     Ok(written) => return Ok(written),
                     Err(error) => error,
                 };
@@ -320,7 +324,8 @@ impl Namespace {
             BatchOperation::Get { key, .. } => {
                 KeyUse { token: self.identity.order_key(key), intent: Intent::Read }
             }
-            BatchOperation::Put { key, .. } | BatchOperation::Delete { key, .. } => {
+            BatchOperation::Put { key, options, .. } | BatchOperation::Delete { key, options } => {
+                self.note_condition(options.condition);
                 KeyUse { token: self.identity.order_key(key), intent: Intent::Write }
             }
         };

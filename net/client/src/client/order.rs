@@ -170,15 +170,24 @@ impl Client {
         intent: Intent,
         deadline: Instant,
     ) -> Result<OrderGuard> {
-        let order = Arc::clone(&self.pool.order);
-        let id = order.enter(&[KeyUse { token, intent }], deadline);
-        let turn =
-            OrderGuard { order, process: self.pool.process, id, first: token, others: Vec::new() };
+        let turn = self.enter_queue(token, intent, deadline);
         self.wait_for_turn(&turn, deadline).await?;
         Ok(turn)
     }
 
-    /// The same for several distinct keys.
+    /// The turn of a write, if there is no need to wait for it.
+    pub(super) fn try_turn(&self, token: Token, deadline: Instant) -> Option<OrderGuard> {
+        let turn = self.enter_queue(token, Intent::Write, deadline);
+        turn.order.wait(token, turn.id, self.pool.timer.clock.now()).is_none().then_some(turn)
+    }
+
+    fn enter_queue(&self, token: Token, intent: Intent, deadline: Instant) -> OrderGuard {
+        let order = Arc::clone(&self.pool.order);
+        let id = order.enter(&[KeyUse { token, intent }], deadline);
+        OrderGuard { order, process: self.pool.process, id, first: token, others: Vec::new() }
+    }
+
+    /// As [`Client::turn`], for several distinct keys.
     pub(super) async fn turn_of_all(
         &self,
         mut keys: Vec<KeyUse>,

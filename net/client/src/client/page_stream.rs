@@ -40,7 +40,7 @@ impl<R, T> PageStream<R, T> {
         self.reader.as_ref()
     }
 
-    fn new(reader: R, fetch: fn(R) -> Fetch<R, T>) -> Self {
+    pub(super) fn new(reader: R, fetch: fn(R) -> Fetch<R, T>) -> Self {
         let page = Vec::new().into_iter();
         PageStream { reader: Some(reader), fetching: None, fetch, page, has_ended: false }
     }

@@ -17,18 +17,21 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 
 use annulus_model::{Instant, NamespaceId, OriginId};
 use annulus_wire::hello::{
-    FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_HEDGE, FEATURE_ITEMS, FEATURE_MAP, FEATURE_MOMENT,
-    FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS, Hello, Mode, Welcome,
+    FEATURE_ADD, FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_HEDGE, FEATURE_ITEMS, FEATURE_MAP,
+    FEATURE_MOMENT, FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS, FEATURE_WATCH, Hello, Mode,
+    Welcome,
 };
 use annulus_wire::login::Login;
 use futures_channel::oneshot;
 
 use super::Access;
+use super::background::Background;
 use super::connect::Discovery;
 use super::dialer::Settings;
 use super::fork::Process;
 use super::health::NodeState;
 use super::hedge::Hedge;
+use super::latch::Latch;
 use super::link::{Link, Outcome};
 use super::map::{MapRequest, Routes};
 use super::metrics::{ClientMetrics, Counters};
@@ -60,6 +63,9 @@ pub(crate) struct Pool {
     /// Some connection has negotiated the feature `HEDGE`.
     is_hedging: AtomicBool,
     is_closed: AtomicBool,
+    /// Ends the calls that have no deadline.
+    pub(super) closed: Latch,
+    pub(super) background: Background,
     state: Mutex<State>,
     retry: Mutex<Retry>,
     /// Operations in flight on each key.
@@ -88,6 +94,8 @@ pub(super) struct State {
     pub(super) rejections: Rejections,
     /// Namespaces whose handles were used with the wrong kind of key. They may have been created again.
     pub(super) mismatched: BTreeSet<String>,
+    /// Namespaces whose inexact conditions have caused a warning.
+    pub(super) warned: BTreeSet<String>,
     /// Nodes in another data centre than the client.
     pub(super) far: BTreeSet<OriginId>,
     /// Data centre of the client; empty if not known.
@@ -149,6 +157,7 @@ impl Pool {
                 not_renewed: BTreeSet::new(),
                 rejections: Rejections::default(),
                 mismatched: BTreeSet::new(),
+                warned: BTreeSet::new(),
                 far: BTreeSet::new(),
                 data_centre: String::new(),
                 reached: BTreeMap::new(),
@@ -179,6 +188,8 @@ impl Pool {
             repeats_writes: AtomicBool::new(false),
             is_hedging: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
+            closed: Latch::default(),
+            background: Background::default(),
             retry: Mutex::new(retry),
             order: Arc::default(),
             many: AtomicBool::new(false),
@@ -243,6 +254,7 @@ impl Pool {
         if !self.process.is_current() {
             return Vec::new();
         }
+        self.closed.set();
         let mut state = self.lock();
         let links = state.slots.take_nodes(|_| true);
         // A PING in flight would keep its connection open.
@@ -282,7 +294,7 @@ impl Pool {
 
     pub(super) fn check_open(&self) -> Result<()> {
         match self.is_closed.load(Ordering::Relaxed) {
-            true => Err(Error::Unreachable { what: "this client is closed".to_owned() }),
+            true => Err(Error::closed()),
             false => Ok(()),
         }
     }
@@ -329,6 +341,8 @@ impl Pool {
             | FEATURE_NO_CONTEXT
             | FEATURE_GROWTH
             | FEATURE_HEDGE
+            | FEATURE_ADD
+            | FEATURE_WATCH
             | FEATURE_READS;
         Hello { features, name: &self.options.name, cluster: self.cluster(), ..Hello::default() }
     }
@@ -339,7 +353,7 @@ impl Pool {
     }
 }
 
-fn system_random() -> Result<u64> {
+pub(super) fn system_random() -> Result<u64> {
     getrandom::u64().map_err(|error| Error::Unreachable {
         what: format!("cannot get random bytes from the system: {error}"),
     })

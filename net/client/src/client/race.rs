@@ -8,6 +8,7 @@
 //! Where the nodes offer the feature `HEDGE`, `hedged.rs` runs the operations, batches and pages instead.
 
 mod hedged;
+mod waiting;
 
 use std::borrow::BorrowMut;
 use std::pin::Pin;
@@ -17,6 +18,9 @@ use std::time::Duration;
 use annulus_model::{Instant, OriginId, Token};
 use annulus_wire::deadline::ARRIVED_LATE;
 use annulus_wire::fields::Version;
+use annulus_wire::hello::{FEATURE_ADD, FEATURE_WATCH};
+use annulus_wire::internal::Watch;
+use annulus_wire::operation::Operation;
 use annulus_wire::request::Outgoing;
 use annulus_wire::response::{decode_failure, decode_write};
 use annulus_wire::status::{Class, Status};
@@ -96,6 +100,23 @@ enum Event {
 }
 
 impl RequestSpec<'_> {
+    /// Refuses an ADD or a WATCH if the connection lacks its feature.
+    fn check_feature(&self, link: &Link) -> Result<()> {
+        let (feature, call) = match self.request {
+            Outgoing::Operation(Operation::Put(put)) if put.delta().is_some() => {
+                (FEATURE_ADD, "add")
+            }
+            Outgoing::Changes(body) if Watch::is_watch(body) => (FEATURE_WATCH, "watch"),
+            _ => return Ok(()),
+        };
+        if link.features & feature != 0 {
+            return Ok(());
+        }
+        let message =
+            format!("node {} runs a release without `{call}`; upgrade the cluster", link.node().0);
+        Err(Error::Refused { status: Status::UNSUPPORTED, detail: 0, message })
+    }
+
     /// A read is never "may be applied", although earlier releases report that when it times out between nodes.
     fn own_error(&self, error: Error) -> Error {
         if self.effect == Effect::None { error.for_read() } else { error }
@@ -479,6 +500,7 @@ impl Client {
                 }
                 continue;
             };
+            spec.check_feature(&chosen.link)?;
             match self.send(spec, &chosen) {
                 Ok(flight) => {
                     if tries.count == 0 {

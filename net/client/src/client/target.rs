@@ -31,6 +31,15 @@ const LONG_SIZE_MIN: usize = 32 << 10;
 /// Size of the idempotency key or the bounds that a hedged call may add to a write, in bytes.
 const ONCE_SIZE: usize = 16;
 
+/// What a write does with its key.
+#[derive(Clone, Copy)]
+pub(super) enum Mutation<'a> {
+    Put(&'a [u8]),
+    Delete,
+    /// The encoded delta.
+    Add(&'a [u8; 8]),
+}
+
 /// The operations of a batch that go to one shard in one request.
 struct Part<'a> {
     /// The node and the shard of their first replica, and their [`replica_set`] if that must be equal too.
@@ -213,18 +222,25 @@ impl Target<'_> {
         Ttl::Millis(moment.saturating_sub(now).max(1))
     }
 
-    /// Sends a put, or a delete if there is no value, with a once-id if that is supported.
+    /// Sends a write, with a once-id if that is supported.
     pub(super) async fn write(
         &self,
         key: &[u8],
-        value: Option<&[u8]>,
+        mutation: Mutation<'_>,
         options: &WriteOptions,
         deadline: Instant,
     ) -> Result<Written> {
-        let operation = |once| match value {
-            Some(value) => self.put_operation(key, value, options, once),
-            None => self.delete_operation(key, options, once),
+        let operation = |once| match mutation {
+            Mutation::Put(value) => self.put_operation(key, value, options, once),
+            Mutation::Delete => self.delete_operation(key, options, once),
+            Mutation::Add(delta) => self.put_operation(key, delta, options, once),
         };
+        if let Mutation::Add(_) = mutation
+            && let Operation::Put(mut put) = operation(None)?
+        {
+            put.options.flags = put.options.flags.with(OperationFlags::ADD);
+            return self.send(Operation::Put(put), Effect::Again, deadline).await;
+        }
         if let Some(once) = self.once() {
             let effect = match options.condition {
                 Condition::IfAbsent => Effect::OnceIfAbsent,
@@ -287,11 +303,7 @@ impl Target<'_> {
             ttl => ttl,
         };
         if matches!(ttl, Ttl::Millis(0) | Ttl::At(0)) {
-            return Err(Error::Refused {
-                status: Status::BAD_REQUEST,
-                detail: 0,
-                message: "ttl of zero".to_owned(),
-            });
+            return Err(Error::bad_request("ttl of zero"));
         }
         // The largest numbers have another meaning on the wire, and the server refuses a whole batch for the others.
         if matches!(ttl, Ttl::Millis(millis) if millis > TTL_MS_MAX)
@@ -534,7 +546,7 @@ fn write_options(options: &WriteOptions, once: Option<OnceId>) -> operation::Wri
         condition: options.condition,
         context: options.context.as_ref().map(|context| context.0.as_slice()),
         once,
-        flags: options.flags.without(OperationFlags::HEDGING),
+        flags: options.flags.without(OperationFlags::HEDGING.with(OperationFlags::ADD)),
     }
 }
 
@@ -542,7 +554,7 @@ pub(super) fn protocol_error(malformed: Malformed) -> Error {
     Error::Protocol { what: malformed.0.to_owned() }
 }
 
-fn read_of(body: &[u8]) -> Result<Read> {
+pub(super) fn read_of(body: &[u8]) -> Result<Read> {
     ReadReply::decode(body).map(|reply| Read::of(&reply)).map_err(protocol_error)
 }
 

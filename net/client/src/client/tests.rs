@@ -5,6 +5,7 @@
 
 mod addresses;
 mod causes;
+mod coordination;
 pub(super) mod failover;
 #[path = "../../../src/server_connection/tests/fixtures.rs"]
 mod fixtures;
@@ -12,6 +13,7 @@ mod hedging;
 mod login;
 mod map;
 mod metrics;
+mod registers;
 mod resend;
 mod scale;
 mod streams;
@@ -48,6 +50,7 @@ type PartitionMap = (u64, Vec<Run>, Vec<Node>);
 #[derive(Default)]
 struct Store {
     values: Arc<Mutex<Values>>,
+    register: Arc<Mutex<registers::Register>>,
     /// Holding it pauses the server.
     pause: Mutex<()>,
     /// Holding it stops all replies to requests with a key.
@@ -243,6 +246,10 @@ fn handle(
     request: &Request<'_>,
 ) -> bool {
     store.requests.fetch_add(1, Ordering::SeqCst);
+    if registers::Register::serves(request) {
+        store.register.lock().unwrap().handle(replies, ticket, request);
+        return true;
+    }
     let note = |key: &[u8]| {
         store.served_by.lock().unwrap().insert(key.to_vec(), shard);
     };

@@ -486,6 +486,14 @@ impl Error {
         }
     }
 
+    pub(super) fn bad_request(message: impl Into<String>) -> Error {
+        Error::Refused { status: Status::BAD_REQUEST, detail: 0, message: message.into() }
+    }
+
+    pub(super) fn closed() -> Error {
+        Error::Unreachable { what: "this client is closed".to_owned() }
+    }
+
     pub(super) fn is_rate_limited(&self) -> bool {
         matches!(self, Error::NotStarted { status: Status::RATE_LIMITED, .. })
     }

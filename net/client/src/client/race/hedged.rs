@@ -150,6 +150,7 @@ impl HedgedRequest<'_> {
                     "no reachable node can repeat the write",
                 ));
             };
+            spec.check_feature(&chosen.link)?;
             match self.send(plan, &chosen) {
                 Ok(()) => return Ok(()),
                 Err(Unsent::WindowFull) => required = self.wait_for_room(&chosen).await?,

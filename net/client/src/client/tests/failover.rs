@@ -35,7 +35,7 @@ impl Cluster {
         let id = |at: usize| OriginId(u32::try_from(at + 1).unwrap());
         let address = |at: usize| listeners[at].local_addr().unwrap().to_string();
         let replica = |at| Replica { node: id(at), shard: 0 };
-        let values = Arc::default();
+        let (values, register) = (Arc::default(), Arc::default());
         let start = |at: usize| {
             let mut info = server_info();
             info.welcome.node = id(at);
@@ -51,7 +51,11 @@ impl Cluster {
                 .collect();
             let replicas = (0..count).map(replica).collect();
             info.welcome.runs = vec![Run { length: 16, replicas }].into();
-            let store = Store { values: Arc::clone(&values), ..Store::default() };
+            let store = Store {
+                values: Arc::clone(&values),
+                register: Arc::clone(&register),
+                ..Store::default()
+            };
             FakeServer::listen(&listeners[at], info, store)
         };
         Cluster { nodes: (0..3).map(start).collect() }

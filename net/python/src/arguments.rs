@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use annulus_client::{
-    Access, Client, ClientOptions, Context, Error, Login, Namespace, RangeOptions, ReadOptions,
-    Tls, WriteOptions, parse_url,
+    Access, Client, ClientOptions, Context, Error, LockOptions, Login, Namespace, RangeOptions,
+    ReadOptions, Tls, WriteOptions, parse_url,
 };
 use annulus_wire::fields::{Condition, Level, OperationFlags, Ttl};
 use pyo3::exceptions::{PyOSError, PyRuntimeWarning, PyTypeError, PyValueError};
@@ -75,7 +75,7 @@ pub(crate) fn login(text: &str) -> PyResult<Login> {
 }
 
 /// A number of seconds, or a `timedelta`. Infinity is the longest time.
-fn seconds(name: &str, object: &Bound<'_, PyAny>) -> PyResult<Duration> {
+pub(crate) fn seconds(name: &str, object: &Bound<'_, PyAny>) -> PyResult<Duration> {
     let seconds: f64 = if object.is_instance_of::<PyDelta>() {
         object.call_method0("total_seconds")?.extract()?
     } else {
@@ -117,6 +117,21 @@ fn each(
         }
     }
     Ok(())
+}
+
+/// Options of a lock.
+pub(crate) fn lock(options: Option<&Bound<'_, PyDict>>) -> PyResult<LockOptions> {
+    let mut lock = LockOptions::default();
+    each(options, &mut |name, value| {
+        match name {
+            "ttl" => lock.ttl = seconds(name, value)?,
+            "owner" => lock.owner = value.extract()?,
+            "wait" => lock.wait = Some(seconds(name, value)?),
+            _ => return Err(unknown(name, "ttl, owner and wait")),
+        }
+        Ok(())
+    })?;
+    Ok(lock)
 }
 
 /// Options of a read.

@@ -6,6 +6,7 @@
 use std::sync::{Arc, Mutex};
 
 use annulus_client::{self as client, BatchOperation, Error, block_on};
+use pyo3::IntoPyObjectExt as _;
 use pyo3::exceptions::{PyRuntimeError, PyStopAsyncIteration};
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
@@ -17,10 +18,12 @@ use crate::changes::Changes;
 use crate::errors::raised;
 use crate::exit::detach;
 use crate::keys::stored;
+use crate::locks::AsyncLock;
 use crate::pages::{Pages, Step, Yield};
 use crate::tasks::{Runner, lock};
 use crate::update::Change;
 use crate::values::{Read, Written, from_json, only, optional};
+use crate::watch::Watch;
 
 #[derive(Clone)]
 struct Open {
@@ -181,6 +184,12 @@ impl AsyncNamespace {
         self.namespace.name()
     }
 
+    /// How the namespace resolves concurrent writes: `"lww"`, `"siblings"` or `"linearizable"`.
+    #[getter]
+    fn mode(&self) -> &str {
+        self.namespace.mode_name()
+    }
+
     /// Returns the value of a key, or `None` if the key is absent. Raises `Siblings` if it has several
     /// values.
     ///
@@ -292,6 +301,56 @@ impl AsyncNamespace {
             namespace.update_in_order(&key, &options, |value| change.apply(value)).await
         };
         self.runner.start_write(py, updated, |py, value| Ok(optional(py, value.as_deref())))
+    }
+
+    /// Adds `delta` to the integer in a linearizable key, and returns the sum. An absent key counts as 0, and
+    /// gets `ttl`. An existing key keeps its expiry time.
+    ///
+    /// Raises `Refused` if the value is not decimal text, or the sum does not fit into 64 bits. After
+    /// `MayBeApplied`, another call can count twice.
+    #[pyo3(signature = (key, delta=1, **options), text_signature = "($self, key, delta=1, *, ttl=None, w=None, dw=None, \
+        timeout=None)")]
+    fn add<'py>(
+        &self,
+        py: Python<'py>,
+        key: &Bound<'py, PyAny>,
+        delta: i64,
+        options: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (key, options) =
+            (stored(&self.namespace, key)?.into_owned(), arguments::update(options)?);
+        let namespace = Arc::clone(&self.namespace);
+        let sum = async move { namespace.add_with(&key, delta, &options).await };
+        self.runner.start_write(py, sum, |py, sum| sum.into_py_any(py))
+    }
+
+    /// Iterates over the present state of a linearizable key, and then over its state after each write, delete
+    /// or expiry. If the key changes faster than you read, states are skipped.
+    ///
+    /// The iterator has no end, and waits through failovers and outages.
+    fn watch<'py>(&self, key: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+        Watch::open(&self.namespace, &stored(&self.namespace, key)?).on(key.py(), &self.runner)
+    }
+
+    /// Waits until a linearizable key is absent, and acquires it as a lock. Use the result as a context
+    /// manager. Locks are not reentrant, and waiters are not served in order.
+    ///
+    /// `ttl` is how long the lock outlives a crash, at least 2 seconds. `owner` is stored in the key, after a
+    /// random ID. Raises `ConditionFailed` if the lock is still taken after `wait` seconds; 0 tries once.
+    #[pyo3(signature = (key, **options), text_signature = "($self, key, *, ttl=10, owner='', wait=None)")]
+    fn lock<'py>(
+        &self,
+        py: Python<'py>,
+        key: &Bound<'py, PyAny>,
+        options: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (key, options) =
+            (stored(&self.namespace, key)?.into_owned(), arguments::lock(options)?);
+        let (namespace, runner) = (Arc::clone(&self.namespace), Arc::clone(&self.runner));
+        let lock = async move { namespace.lock(&key, &options).await.map(Arc::new) };
+        let call =
+            self.runner.start(py, lock, |py, lock| AsyncLock { runner, lock }.into_py_any(py))?;
+        py.import("annulus._lock")?.call_method1("LockCall", (call.getattr("_future")?,))
     }
 
     /// Returns the values of several keys in their order, with one round trip per shard.

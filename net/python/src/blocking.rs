@@ -12,10 +12,12 @@ use crate::changes::Changes;
 use crate::errors::raised;
 use crate::exit::detach;
 use crate::keys::stored;
+use crate::locks::Lock;
 use crate::pages::{Pages, Step, Yield};
 use crate::update::Change;
 use crate::values::{Read, Written, from_json, only, optional};
 use crate::wait::wait;
+use crate::watch::Watch;
 
 /// A blocking client of one cluster. It can be used from many threads, and reconnects after a fork.
 ///
@@ -107,6 +109,12 @@ impl Namespace {
     #[getter]
     fn name(&self) -> &str {
         self.namespace.name()
+    }
+
+    /// How the namespace resolves concurrent writes: `"lww"`, `"siblings"` or `"linearizable"`.
+    #[getter]
+    fn mode(&self) -> &str {
+        self.namespace.mode_name()
     }
 
     /// Returns the value of a key, or `None` if the key is absent. Raises `Siblings` if it has several
@@ -209,6 +217,48 @@ impl Namespace {
         let change = Change::new(function)?;
         let updated = self.namespace.update_with(&key, &options, |value| change.apply(value));
         Ok(optional(py, wait(py, updated)?.as_deref()))
+    }
+
+    /// Adds `delta` to the integer in a linearizable key, and returns the sum. An absent key counts as 0, and
+    /// gets `ttl`. An existing key keeps its expiry time.
+    ///
+    /// Raises `Refused` if the value is not decimal text, or the sum does not fit into 64 bits. After
+    /// `MayBeApplied`, another call can count twice.
+    #[pyo3(signature = (key, delta=1, **options), text_signature = "($self, key, delta=1, *, ttl=None, w=None, dw=None, \
+        timeout=None)")]
+    fn add<'py>(
+        &self,
+        py: Python<'py>,
+        key: &Bound<'py, PyAny>,
+        delta: i64,
+        options: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<i64> {
+        let (key, options) = (stored(&self.namespace, key)?, arguments::update(options)?);
+        wait(py, self.namespace.add_with(&key, delta, &options))
+    }
+
+    /// Iterates over the present state of a linearizable key, and then over its state after each write, delete
+    /// or expiry. If the key changes faster than you read, states are skipped.
+    ///
+    /// The iterator has no end, and waits through failovers and outages.
+    fn watch(&self, key: &Bound<'_, PyAny>) -> PyResult<Watch> {
+        Ok(Watch::open(&self.namespace, &stored(&self.namespace, key)?))
+    }
+
+    /// Waits until a linearizable key is absent, and acquires it as a lock. Use the result as a context
+    /// manager. Locks are not reentrant, and waiters are not served in order.
+    ///
+    /// `ttl` is how long the lock outlives a crash, at least 2 seconds. `owner` is stored in the key, after a
+    /// random ID. Raises `ConditionFailed` if the lock is still taken after `wait` seconds; 0 tries once.
+    #[pyo3(signature = (key, **options), text_signature = "($self, key, *, ttl=10, owner='', wait=None)")]
+    fn lock<'py>(
+        &self,
+        py: Python<'py>,
+        key: &Bound<'py, PyAny>,
+        options: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<Lock> {
+        let (key, options) = (stored(&self.namespace, key)?, arguments::lock(options)?);
+        wait(py, self.namespace.lock(&key, &options)).map(Lock)
     }
 
     /// Returns the values of several keys in their order, with one round trip per shard.

@@ -4,49 +4,23 @@
 
 use std::sync::{Arc, Mutex};
 
-use annulus_client::{ChangeBatch, ChangeFeed, ChangesOptions, Error, InvalidCursor, Namespace};
+use annulus_client::{ChangeBatch, ChangeFeed, ChangesOptions, InvalidCursor, Namespace};
 use annulus_model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_model::{Kind, Record};
 use annulus_wire::fields::{self, OperationFlags};
-use pyo3::exceptions::{PyRuntimeError, PyValueError};
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyTuple};
 
 use crate::arguments::bytes;
 use crate::keys;
+use crate::reader::{Lease, Slot};
 use crate::tasks::{Runner, lock};
 use crate::values::Version;
 use crate::wait::wait;
 
 const MODULE: &str = "annulus._changes";
-
-/// Empty while a call reads from it. The mutex is held only to move the feed, and is never waited for.
-type Slot = Arc<Mutex<Option<ChangeFeed>>>;
-
-/// Returns the feed to its slot, also when the call is dropped.
-struct Lease {
-    slot: Slot,
-    feed: Option<ChangeFeed>,
-}
-
-impl Lease {
-    fn take(slot: &Slot) -> PyResult<Lease> {
-        match slot.try_lock().ok().and_then(|mut slot| slot.take()) {
-            Some(feed) => Ok(Lease { slot: Arc::clone(slot), feed: Some(feed) }),
-            None => Err(PyRuntimeError::new_err("another call is reading from this change feed")),
-        }
-    }
-
-    async fn next_batch(&mut self) -> Result<Option<ChangeBatch>, Error> {
-        self.feed.as_mut().expect("it is returned only on drop").next_batch().await
-    }
-}
-
-impl Drop for Lease {
-    fn drop(&mut self) {
-        *lock(&self.slot) = self.feed.take();
-    }
-}
+const NAME: &str = "change feed";
 
 fn open(
     namespace: &Namespace,
@@ -54,7 +28,7 @@ fn open(
     follow: bool,
     prefix: Option<&Bound<'_, PyAny>>,
     allow_missing_nodes: bool,
-) -> PyResult<Slot> {
+) -> PyResult<Slot<ChangeFeed>> {
     let mut options = ChangesOptions::default();
     let invalid = |error: InvalidCursor| PyValueError::new_err(error.to_string());
     options.since = since.map(str::parse).transpose().map_err(invalid)?;
@@ -85,7 +59,7 @@ fn to_python(module: &Bound<'_, PyModule>, batch: &ChangeBatch) -> PyResult<Py<P
 /// An iterator over the batches of a change feed. After `NotStarted` or an interruption it continues where it was.
 #[pyclass(frozen, module = "annulus")]
 pub(crate) struct Changes {
-    slot: Slot,
+    slot: Slot<ChangeFeed>,
     /// The batch of an interrupted call.
     unread: Mutex<Option<Py<PyAny>>>,
 }
@@ -109,7 +83,7 @@ impl Changes {
         runner: &Arc<Runner>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let next = NextBatch { runner: Arc::clone(runner), slot: self.slot };
-        py.import(MODULE)?.getattr("AsyncChanges")?.call1((next,))
+        py.import("annulus._reader")?.call_method1("AsyncReader", (next, NAME))
     }
 }
 
@@ -121,9 +95,9 @@ impl Changes {
 
     fn __next__(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
         let module = py.import(MODULE)?;
-        let mut lease = Lease::take(&self.slot)?;
+        let mut lease = Lease::take(&self.slot, NAME)?;
         if lock(&self.unread).is_none() {
-            let Some(batch) = wait(py, lease.next_batch())? else { return Ok(None) };
+            let Some(batch) = wait(py, lease.reader().next_batch())? else { return Ok(None) };
             let batch = to_python(&module, &batch)?;
             *lock(&self.unread) = Some(batch);
         }
@@ -137,14 +111,14 @@ impl Changes {
 #[pyclass(frozen, module = "annulus")]
 struct NextBatch {
     runner: Arc<Runner>,
-    slot: Slot,
+    slot: Slot<ChangeFeed>,
 }
 
 #[pymethods]
 impl NextBatch {
     fn __call__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        let (module, mut lease) = (py.import(MODULE)?.unbind(), Lease::take(&self.slot)?);
-        let next = async move { lease.next_batch().await };
+        let (module, mut lease) = (py.import(MODULE)?.unbind(), Lease::take(&self.slot, NAME)?);
+        let next = async move { lease.reader().next_batch().await };
         self.runner.start(py, next, move |py, batch| match batch {
             Some(batch) => to_python(module.bind(py), &batch),
             None => Ok(py.None()),

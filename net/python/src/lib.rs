@@ -8,6 +8,9 @@
 //! batches.rs       calls with several keys
 //! pages.rs         the position of a scan or a range read
 //! changes.rs       change feeds
+//! watch.rs         watches
+//! reader.rs        lends a feed or a watch to one call
+//! locks.rs         Lock, AsyncLock
 //! update.rs        calls the function of an update
 //! wait.rs          runs a future of the driver on the calling thread
 //! exit.rs          stops daemon threads when the interpreter exits
@@ -30,11 +33,14 @@ mod changes;
 mod errors;
 mod exit;
 mod keys;
+mod locks;
 mod pages;
+mod reader;
 mod tasks;
 mod update;
 mod values;
 mod wait;
+mod watch;
 
 /// The compiled part of the package.
 #[pyo3::pymodule]
@@ -47,6 +53,8 @@ mod _annulus {
     use super::errors::{
         ConditionFailed, Error, MayBeApplied, NotStarted, Refused, Siblings, Unreachable,
     };
+    #[pymodule_export]
+    use super::locks::{AsyncLock, Lock};
     #[pymodule_export]
     use super::values::{Read, Value, Version, Written};
 

@@ -495,6 +495,111 @@ class Documentation(unittest.TestCase):
                 getattr(keys, name)(**given)
 
 
+class Coordination(unittest.TestCase):
+    def setUp(self) -> None:
+        self.db = connect()
+        self.addCleanup(self.db.close)
+        self.keys = self.db.namespace(create())
+
+    def run_async(self, test: Callable[[annulus.AsyncNamespace], Awaitable[None]]) -> None:
+        async def run() -> None:
+            async with async_client() as db:
+                await asyncio.wait_for(test(await db.namespace(self.keys.name)), 4 * PATIENCE)
+
+        asyncio.run(run())
+
+    def test_add_gives_only_a_new_key_its_ttl(self) -> None:
+        self.assertEqual(self.keys.add("n", ttl=1000), 1)
+        expires = self.keys.read("n").values[0].expires
+        self.assertIsNotNone(expires)
+        self.assertEqual(self.keys.add("n", -3, ttl=5000), -2)
+        self.keys.put("text", "x")
+        for key, status in (("n", "OVERFLOW"), ("text", "NOT_INTEGER")):
+            with self.assertRaisesRegex(annulus.Refused, status):
+                self.keys.add(key, -(2**63))
+        self.assertEqual([(it.value, it.expires) for it in self.keys.read("n").values], [(b"-2", expires)])
+
+    def test_adds_keep_their_order(self) -> None:
+        async def test(keys: annulus.AsyncNamespace) -> None:
+            self.assertEqual(await asyncio.gather(*(keys.add("n") for _ in range(9))), list(range(1, 10)))
+
+        self.run_async(test)
+
+    def test_handle_works_once_its_namespace_is_linearizable(self) -> None:
+        keys = self.db.namespace(create("lww"))
+        self.assertEqual(keys.mode, "lww")
+        with self.assertRaisesRegex(annulus.Refused, "--mode linearizable"):
+            keys.lock("k")
+        create(name=keys.name)
+        keys.lock("k").release()
+        self.assertEqual(keys.mode, "linearizable")
+
+    def test_inexact_conditions_cause_one_warning(self) -> None:
+        inexact = create("lww")
+        script = f"""if True:
+            import annulus
+            db = annulus.Client({ADDRESS!r}, timeout={PATIENCE}, connect_timeout={PATIENCE})
+            db.namespace({create("lww")!r}).put("unconditional", "v")
+            for name in {[self.keys.name, inexact, inexact]}:
+                db.namespace(name).update("k", lambda value: "v")"""
+        ended = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+        [line] = ended.stderr.splitlines()
+        self.assertIn(f"`{inexact}` are not exact", line)
+
+    def test_watch_reports_writes_and_expiry(self) -> None:
+        states = self.keys.watch("k")
+        self.assertIsNone(next(states).value)
+        self.assertEqual(self.keys.put("k", "v").version, next(states).version)
+        self.keys.put("k", "brief", ttl=0.3)
+        self.assertIn(None, (it.value for it in itertools.islice(states, 2)))
+
+    def test_cancelled_watch_loses_no_state(self) -> None:
+        async def test(keys: annulus.AsyncNamespace) -> None:
+            states = keys.watch("k")
+            self.assertIsNone((await states.__anext__()).value)
+            with self.assertRaises(asyncio.TimeoutError):
+                await asyncio.wait_for(states.__anext__(), 0.05)
+            await keys.put("k", "v")
+            self.assertEqual((await states.__anext__()).value, b"v")
+
+        self.run_async(test)
+
+    def test_lock_stays_with_the_parent_of_a_fork(self) -> None:
+        def child() -> None:
+            self.assertTrue(lock.wait_lost())
+            lock.release()
+            self.assertRaises(annulus.ConditionFailed, self.keys.lock, "k", wait=0)
+            self.keys.lock("other").release()
+
+        with self.keys.lock("k", ttl=600, owner="ada") as lock:
+            in_child(child)
+            self.assertFalse(lock.wait_lost(0.01))
+            self.assertRegex(self.keys.get("k") or b"", b"^[0-9a-f]{32} ada$")
+        self.assertEqual((lock.held, self.keys.get("k")), (False, None))
+
+    def test_lock_is_lost_while_the_node_is_paused(self) -> None:
+        with self.keys.lock("k", ttl=2) as lock, server_paused():
+            self.assertTrue(lock.wait_lost(1.3))
+
+    def test_lock_passes_between_tasks_and_not_to_a_cancelled_one(self) -> None:
+        tokens: list[int] = []
+
+        async def work(keys: annulus.AsyncNamespace) -> None:
+            async with keys.lock("k", ttl=600) as lock:
+                tokens.append(lock.token)
+                self.assertFalse(await lock.wait_lost(0.01))
+                self.assertEqual(tokens[-1], lock.token)
+
+        async def test(keys: annulus.AsyncNamespace) -> None:
+            first = await keys.lock("k", ttl=600)
+            with self.assertRaises(asyncio.TimeoutError):
+                await asyncio.wait_for(work(keys), 0.05)
+            await asyncio.gather(first.release(), *(work(keys) for _ in range(10)))
+
+        self.run_async(test)
+        self.assertEqual((tokens, len(tokens)), (sorted(set(tokens)), 10))
+
+
 class ChangeFeed(unittest.TestCase):
     def test_a_cursor_is_followed_by_later_changes_until_a_truncation(self) -> None:
         name = create("lww")

@@ -17,6 +17,7 @@ from ._delete import DELETE, Delete
 
 __all__ = [
     "AsyncClient",
+    "AsyncLock",
     "AsyncNamespace",
     "Call",
     "Change",
@@ -26,6 +27,7 @@ __all__ = [
     "DELETE",
     "Delete",
     "Error",
+    "Lock",
     "MayBeApplied",
     "Namespace",
     "NotStarted",

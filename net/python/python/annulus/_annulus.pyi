@@ -21,13 +21,16 @@ from typing import (
 from ._call import Call
 from ._changes import ChangeBatch
 from ._delete import Delete
+from ._lock import LockCall
 
 __all__ = [
     "AsyncClient",
+    "AsyncLock",
     "AsyncNamespace",
     "Client",
     "ConditionFailed",
     "Error",
+    "Lock",
     "MayBeApplied",
     "Namespace",
     "NotStarted",
@@ -172,6 +175,31 @@ class Written:
         """The number of nodes that have synced the write to disk."""
 
 @final
+class Lock:
+    """An acquired lock, which a thread of the client renews until it is lost, released or garbage-collected. A
+    forked process neither holds nor releases it.
+    """
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is greater than those of all earlier holders. Send it with each write, and let
+        the receiver reject lower tokens.
+        """
+
+    @property
+    def held(self) -> bool:
+        """Whether the lock is still held. If renewals fail, this becomes false before the key expires."""
+
+    def wait_lost(self, timeout: Optional[_Seconds] = None) -> bool:
+        """Waits until the lock is lost or released, or for `timeout` seconds. Returns `not held`."""
+
+    def release(self) -> None:
+        """Releases the lock, unless it was lost or released before. After an `Error`, the key expires."""
+
+    def __enter__(self) -> Lock: ...
+    def __exit__(self, *_raised: object) -> None: ...
+
+@final
 class Namespace:
     """A namespace of a cluster. It can be used from many threads and after a fork, and follows its name when
     the namespace is dropped and created again.
@@ -180,6 +208,10 @@ class Namespace:
     @property
     def name(self) -> str:
         """The name of the namespace."""
+
+    @property
+    def mode(self) -> str:
+        """How the namespace resolves concurrent writes: `"lww"`, `"siblings"` or `"linearizable"`."""
     def get(
         self,
         key: _Key,
@@ -273,6 +305,38 @@ class Namespace:
         Use conditions in a linearizable namespace. In a last-write-wins namespace, such as `default`, they can
         lose updates when a node pauses.
         """
+    def add(
+        self,
+        key: _Key,
+        delta: int = 1,
+        *,
+        ttl: Optional[_Seconds] = None,
+        w: Optional[_Level] = None,
+        dw: Optional[_Level] = None,
+        timeout: Optional[_Seconds] = None,
+    ) -> int:
+        """Adds `delta` to the integer in a linearizable key, and returns the sum. An absent key counts as 0, and
+        gets `ttl`. An existing key keeps its expiry time.
+
+        Raises `Refused` if the value is not decimal text, or the sum does not fit into 64 bits. After
+        `MayBeApplied`, another call can count twice.
+        """
+
+    def watch(self, key: _Key) -> Iterator[Read]:
+        """Iterates over the present state of a linearizable key, and then over its state after each write, delete
+        or expiry. If the key changes faster than you read, states are skipped.
+
+        The iterator has no end, and waits through failovers and outages.
+        """
+
+    def lock(self, key: _Key, *, ttl: _Seconds = 10, owner: str = "", wait: Optional[_Seconds] = None) -> Lock:
+        """Waits until a linearizable key is absent, and acquires it as a lock. Use the result as a context
+        manager. Locks are not reentrant, and waiters are not served in order.
+
+        `ttl` is how long the lock outlives a crash, at least 2 seconds. `owner` is stored in the key, after a
+        random ID. Raises `ConditionFailed` if the lock is still taken after `wait` seconds; 0 tries once.
+        """
+
     def get_many(
         self,
         keys: Iterable[_Key],
@@ -416,6 +480,28 @@ class Client:
     def __exit__(self, *_raised: object) -> None: ...
 
 @final
+class AsyncLock:
+    """An acquired lock, which a thread of the client renews until it is lost, released or garbage-collected. A
+    forked process neither holds nor releases it.
+    """
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is greater than those of all earlier holders. Send it with each write, and let
+        the receiver reject lower tokens.
+        """
+
+    @property
+    def held(self) -> bool:
+        """Whether the lock is still held. If renewals fail, this becomes false before the key expires."""
+
+    def wait_lost(self, timeout: Optional[_Seconds] = None) -> Call[bool]:
+        """Waits until the lock is lost or released, or for `timeout` seconds. Returns `not held`."""
+
+    def release(self) -> Call[None]:
+        """Releases the lock, unless it was lost or released before. After an `Error`, the key expires."""
+
+@final
 class AsyncNamespace:
     """A namespace of a cluster for asyncio. Each call starts at once, before it is awaited. The namespace
     follows its name when it is dropped and created again.
@@ -424,6 +510,10 @@ class AsyncNamespace:
     @property
     def name(self) -> str:
         """The name of the namespace."""
+
+    @property
+    def mode(self) -> str:
+        """How the namespace resolves concurrent writes: `"lww"`, `"siblings"` or `"linearizable"`."""
     def get(
         self,
         key: _Key,
@@ -518,6 +608,38 @@ class AsyncNamespace:
         Use conditions in a linearizable namespace. In a last-write-wins namespace, such as `default`, they can
         lose updates when a node pauses.
         """
+    def add(
+        self,
+        key: _Key,
+        delta: int = 1,
+        *,
+        ttl: Optional[_Seconds] = None,
+        w: Optional[_Level] = None,
+        dw: Optional[_Level] = None,
+        timeout: Optional[_Seconds] = None,
+    ) -> Call[int]:
+        """Adds `delta` to the integer in a linearizable key, and returns the sum. An absent key counts as 0, and
+        gets `ttl`. An existing key keeps its expiry time.
+
+        Raises `Refused` if the value is not decimal text, or the sum does not fit into 64 bits. After
+        `MayBeApplied`, another call can count twice.
+        """
+
+    def watch(self, key: _Key) -> AsyncIterator[Read]:
+        """Iterates over the present state of a linearizable key, and then over its state after each write, delete
+        or expiry. If the key changes faster than you read, states are skipped.
+
+        The iterator has no end, and waits through failovers and outages.
+        """
+
+    def lock(self, key: _Key, *, ttl: _Seconds = 10, owner: str = "", wait: Optional[_Seconds] = None) -> LockCall:
+        """Waits until a linearizable key is absent, and acquires it as a lock. Use the result as a context
+        manager. Locks are not reentrant, and waiters are not served in order.
+
+        `ttl` is how long the lock outlives a crash, at least 2 seconds. `owner` is stored in the key, after a
+        random ID. Raises `ConditionFailed` if the lock is still taken after `wait` seconds; 0 tries once.
+        """
+
     def get_many(
         self,
         keys: Iterable[_Key],

@@ -3,6 +3,7 @@
 //! Invariant: only results go to stdout, everything else to stderr. The exit code is one of [`Exit`], whose
 //! numbers scripts rely on. Each command shows an example under `--help`.
 
+mod add;
 mod admin;
 mod arguments;
 mod backup;
@@ -27,6 +28,7 @@ mod http;
 mod import;
 mod init;
 mod lines;
+mod lock;
 mod login;
 mod members;
 mod metadata;
@@ -56,6 +58,7 @@ mod tips;
 mod top;
 mod user;
 mod wait;
+mod watch;
 
 use std::cell::RefCell;
 use std::ffi::OsString;
@@ -304,6 +307,9 @@ fn dispatch(command: Command) -> Outcome {
         Command::Put(arguments) => data::put(arguments),
         Command::Get(arguments) => data::get(arguments),
         Command::Del(arguments) => data::del(arguments),
+        Command::Add(arguments) => add::run(&arguments),
+        Command::Watch(arguments) => watch::run(&arguments),
+        Command::Lock(arguments) => lock::run(arguments),
         Command::Range(arguments) => range::run(arguments),
         Command::Scan(arguments) => scan::run(arguments),
         Command::Shell(arguments) => shell::run(arguments),

@@ -7,6 +7,7 @@ mod backup;
 mod changes;
 mod cluster;
 mod container;
+mod coordination;
 mod data;
 mod namespace;
 mod node;
@@ -35,6 +36,7 @@ pub(crate) use crate::cli::arguments::cluster::{
     WeightArguments,
 };
 pub(crate) use crate::cli::arguments::container::{PreStopArguments, Probe, ProbeArguments};
+pub(crate) use crate::cli::arguments::coordination::{AddArguments, LockArguments, WatchArguments};
 pub(crate) use crate::cli::arguments::data::{
     CqlshEscapes, DelArguments, ExportArguments, ExportFormat, Format, GetArguments, Header,
     ImportArguments, PutArguments, RangeArguments, RedisSourceArguments, ScanArguments,
@@ -161,6 +163,21 @@ pub(crate) enum Command {
         select some. The command is not atomic, so an item that is added meanwhile may remain. \
         After an error, run it again.")]
     Del(DelArguments),
+    /// Add to a linearizable counter, and print the sum.
+    #[command(after_help = "Example:\n  \
+        annulus add visits --ns counters")]
+    Add(AddArguments),
+    /// Print a linearizable key whenever it changes.
+    #[command(after_help = "Example:\n  \
+        annulus watch leader --ns locks\n\n\
+        Each line is a JSON object, or `null` if the key is absent.")]
+    Watch(WatchArguments),
+    /// Run a program while holding a lock.
+    #[command(after_help = "Example:\n  \
+        annulus lock report --ns locks -- ./report.sh\n\n\
+        ANNULUS_LOCK_TOKEN contains the fencing token. The exit code is 1 if the program fails, 4 \
+        if the lock stays taken, and 5 if the lock is lost, which kills the program.")]
+    Lock(LockArguments),
     /// Print the items of a group in order.
     #[command(after_help = "Examples:\n  \
         annulus ns create chat --items\n  \

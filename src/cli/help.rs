@@ -17,11 +17,12 @@ use crate::config::version;
 
 /// The headings of `annulus --help`, each with its commands.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
-    ("Run a node", &["serve", "init", "dev", "doctor", "config"]),
+    ("Run a node", &["serve", "init", "dev", "doctor", "config", "probe", "pre-stop"]),
     (
         "Read and write data",
         &["put", "get", "del", "range", "scan", "shell", "import", "export", "changes", "ns"],
     ),
+    ("Coordinate", &["add", "watch", "lock"]),
     ("Monitor", &["status", "top", "hot", "slow", "stats", "ring"]),
     (
         "Manage the cluster",
@@ -43,7 +44,6 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Control access", &["user", "login", "cert"]),
     ("Back up and restore", &["backup", "restore", "snapshot"]),
-    ("Run in a container", &["probe", "pre-stop"]),
     ("Tools", &["inspect", "conformance", "completions", "extras"]),
 ];
 
@@ -56,6 +56,9 @@ const COMMON_OPTIONS: CommonOptions<'_> = &[
     ("put", "file ttl if-absent ns addr json"),
     ("get", "item trace ns addr json"),
     ("del", "item from to prefix ns addr"),
+    ("add", "ttl ns addr json"),
+    ("watch", "limit ns addr"),
+    ("lock", "ttl wait ns addr"),
     ("range", "from to prefix reverse limit ns addr json"),
     ("import", "format strict checkpoint ns addr"),
     ("export", "format versions ns addr"),

@@ -34,8 +34,8 @@ use crate::cli::output::{print_error, print_notice, print_to_stderr};
 use crate::cli::shell::commands::{CommandText, PendingCommand};
 use crate::cli::{Exit, Failure, Outcome, SHELL_LINE, dispatch, help, months, tips, user_file};
 
-/// Commands that run until they are stopped, and the shell itself.
-const NOT_HERE: [&str; 3] = ["serve", "dev", "shell"];
+/// Commands that run nodes or programs, and the shell itself.
+const NOT_HERE: [&str; 4] = ["serve", "dev", "lock", "shell"];
 /// Commands that the shell itself implements.
 const OWN: [&str; 3] = ["exit", "help", "use"];
 const HISTORY_LINES_MAX: usize = 1000;

@@ -55,6 +55,10 @@ impl Signals {
         Session::stopped_by(move || is_stopped.load(Ordering::SeqCst))
     }
 
+    pub(super) fn has_arrived(&self) -> bool {
+        self.is_stopped.load(Ordering::SeqCst)
+    }
+
     /// Ends the process by the signal that was received, if any.
     pub(super) fn raise_again(&self) {
         if let Ok(signal @ 1..) = i32::try_from(self.received.load(Ordering::SeqCst)) {

@@ -47,7 +47,10 @@ fn for_command(typed: &str) -> Option<String> {
         "flushall" | "flushdb" | "truncate" => {
             "`annulus ns truncate NAME` deletes all keys of a namespace"
         }
-        "incr" | "decr" | "incrby" | "append" | "getset" | "cas" => {
+        "incr" | "decr" | "incrby" => {
+            "`annulus add KEY DELTA` changes a counter in a linearizable namespace"
+        }
+        "append" | "getset" | "cas" => {
             "read the version with `annulus get KEY --json`, then write with `annulus put KEY \
              VALUE --if-version V`. Use a linearizable namespace: in a last-write-wins namespace \
              a condition can lose updates when a node pauses"

@@ -15,6 +15,7 @@ mod cli;
 mod client_crate;
 mod compare;
 mod connections;
+mod coordination;
 mod copies;
 mod credentials;
 mod data_centres;

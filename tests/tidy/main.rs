@@ -61,7 +61,6 @@ const LAYERS: &[(&str, &[&str])] = &[
             "annulus-bench",
             "annulus-commit",
             "annulus-conformance",
-            // Only the tests with real processes use it.
             "annulus-client",
         ],
     ),

@@ -1,0 +1,75 @@
+//! `annulus add`, `watch` and `lock`.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::{Child, Stdio};
+
+use serde_json::Value;
+
+use crate::support::server::{
+    Server, Setup, binary, create_namespace, plain_command, scratch, send_signal,
+};
+
+fn start(dir: &tempfile::TempDir) -> Server {
+    let server = Setup::new(dir.path().join("data")).with("shards", "2").start();
+    create_namespace(|| server.cli(&["ns", "create", "exact", "--mode", "linearizable"]));
+    server
+}
+
+/// Starts a command in the namespace `exact`, and returns the lines of its output.
+fn spawn(server: &Server, arguments: &[&str]) -> (Child, impl Iterator<Item = String> + use<>) {
+    let mut command = plain_command(binary());
+    command.args(arguments).env("ANNULUS_NS", "exact").env("ANNULUS_ADDR", server.client.to_string());
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+    let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+    (child, lines)
+}
+
+fn code(mut child: Child) -> Option<i32> {
+    child.wait().unwrap().code()
+}
+
+#[test]
+fn add_prints_the_sum_or_changes_nothing() {
+    let dir = scratch();
+    let server = start(&dir);
+    let add = |arguments: &[&str]| server.cli(&[&["add", "--ns", "exact"], arguments].concat());
+    assert_eq!(add(&["n", "--ttl", "1h"]).expect_code(0).stdout, b"1\n");
+    assert!(add(&["n", &i64::MAX.to_string()]).expect_code(4).stderr.contains("OVERFLOW"));
+    assert_eq!(add(&["n", "-5", "--json"]).expect_code(0).json()["value"], -4);
+    let read = server.cli(&["get", "n", "--ns", "exact", "--json"]).expect_code(0).json();
+    assert!(read["values"][0]["expires_at"].is_string(), "{read}");
+    assert!(server.cli(&["add", "n"]).expect_code(4).stderr.contains("--mode linearizable"));
+}
+
+#[test]
+fn watch_prints_a_line_for_each_state() {
+    let dir = scratch();
+    let server = start(&dir);
+    let (watch, lines) = spawn(&server, &["watch", "k", "--limit", "3"]);
+    let mut states = lines.map(|line| line.parse::<Value>().unwrap());
+    assert_eq!(states.next(), Some(Value::Null));
+    let _ = server.cli(&["put", "k", "v", "--ns", "exact"]).expect_code(0);
+    assert_eq!(states.next().unwrap()["value"], "v");
+    let _ = server.cli(&["del", "k", "--ns", "exact"]).expect_code(0);
+    assert_eq!((states.collect(), code(watch)), (vec![Value::Null], Some(0)));
+}
+
+#[test]
+fn lock_runs_one_program_at_a_time_and_stops_it_after_a_loss() {
+    let dir = scratch();
+    let server = start(&dir);
+    let lock = |option, script| spawn(&server, &["lock", "k", option, "--", "sh", "-c", script]);
+    let (first, mut lines) = lock("--ttl=1h", "echo $ANNULUS_LOCK_TOKEN; sleep 60; echo survived");
+    let token: u64 = lines.next().unwrap().parse().unwrap();
+    assert_eq!(code(lock("--wait=0s", "true").0), Some(4));
+    send_signal(first.id().try_into().unwrap(), libc::SIGTERM);
+    assert_eq!((lines.next(), code(first)), (None, None));
+    assert_eq!(code(lock("--wait=0s", "true").0), Some(0));
+    assert_eq!(code(lock("--wait=0s", "exit 7").0), Some(1));
+
+    let script = "trap '' TERM; echo $ANNULUS_LOCK_TOKEN; (sleep 60; echo survived); true";
+    let (second, mut lines) = lock("--ttl=6s", script);
+    assert!(lines.next().unwrap().parse::<u64>().unwrap() > token);
+    let _ = server.cli(&["del", "k", "--ns", "exact"]).expect_code(0);
+    assert_eq!((lines.next(), code(second)), (None, Some(5)));
+}

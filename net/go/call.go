@@ -48,6 +48,7 @@ type call struct {
 	freeRetries    uint8
 
 	endsWithContext bool // The deadline is that of ctx.
+	isWatching      bool // The call retries with longer pauses, and without the budget.
 
 	// attemptTimeout is set for a feed, which retries at a steady pace and without the budget.
 	attemptTimeout time.Duration
@@ -134,8 +135,11 @@ func (c *call) noteAttempt(sentAt time.Duration) {
 	c.hasSlowAttempt = c.hasSlowAttempt || cluster.Now()-sentAt >= slowAttemptMin
 }
 
+// isPatient reports whether the call belongs to a feed or a watch, which outlast failures.
+func (c *call) isPatient() bool { return c.attemptTimeout != 0 || c.isWatching }
+
 func (c *call) needsBudget(next retry) bool {
-	return next.paid && c.attemptTimeout == 0 && c.hasTimeFor(next)
+	return next.paid && !c.isPatient() && c.hasTimeFor(next)
 }
 
 // pay takes one of the call's free retries, or else one from the budget.
@@ -160,7 +164,11 @@ func (c *call) pause(next retry) bool {
 	if !next.wait {
 		return true
 	}
-	c.backoff = min(max(2*c.backoff, backoffMin), backoffMax)
+	if c.isWatching {
+		c.backoff = nextWatchBackoff(c.backoff)
+	} else {
+		c.backoff = min(max(2*c.backoff, backoffMin), backoffMax)
+	}
 	pause := max(next.after, min(next.after+rand.N(c.backoff), c.lastTry-cluster.Now()))
 	// After Close, the next attempt reports ErrClosed.
 	c.client.cluster.Sleep(c.ctx, pause)

@@ -70,6 +70,8 @@ type Client struct {
 	latencies       latencies
 	floor           floor
 	writers         writers
+	turns           turns
+	warned          sync.Map // The names of the namespaces whose inexact conditions are logged.
 	rounds          sync.Pool
 }
 

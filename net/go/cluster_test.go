@@ -34,6 +34,7 @@ func TestRealNodes(t *testing.T) {
 	n := startNodes(t)
 	run := func(name string, test func(*testing.T, *nodes)) { t.Run(name, func(t *testing.T) { test(t, n) }) }
 	run("keys", testKeys)
+	run("counters, watches and locks", testCoordination)
 	run("routing", testRouting)
 	run("siblings", testSiblings)
 	run("batches and scans", testBatchesAndScans)
@@ -70,6 +71,33 @@ func collect(entries iter.Seq2[annulus.Entry, error], name func(annulus.Entry) s
 		names = append(names, name(must(entry, err)))
 	}
 	return names
+}
+
+func testCoordination(t *testing.T, n *nodes) {
+	ns := n.create(t, "coordination", "--mode", "linearizable")
+	next, stop := iter.Pull2(ns.Watch(ctx, "count"))
+	defer stop()
+	state := func() string {
+		entry, err, _ := next()
+		value, _ := must(entry, err).Value()
+		return string(value)
+	}
+	equal(t, state(), "")
+	equal(t, must(ns.Add(ctx, "count", -5, annulus.TTL(time.Hour))), -5)
+	equal(t, state(), "-5")
+	is(t, errorOf(ns.Add(ctx, "count", -1<<63)), annulus.ErrRefused, annulus.StatusOverflow)
+	must(ns.Put(ctx, "count", nil, annulus.TTL(time.Millisecond)))
+	equal(t, state(), "")
+
+	first := must(ns.Lock(ctx, "lock", annulus.TTL(time.Hour), annulus.Owner("ann")))
+	is(t, errorOf(ns.Add(ctx, "lock", 1)), annulus.ErrRefused, annulus.StatusNotInteger)
+	waiter := make(chan *annulus.Lock)
+	go func() { waiter <- must(ns.Lock(ctx, "lock", annulus.TTL(time.Hour))) }()
+	is(t, errorOf(ns.Lock(ctx, "lock", annulus.MaxWait(50*time.Millisecond))), annulus.ErrConditionFalse)
+	is(t, first.Unlock(), nil)
+	second := <-waiter
+	equal(t, second.Token() > first.Token(), true)
+	is(t, second.Unlock(), nil)
 }
 
 func keyOf(entry annulus.Entry) string { return entry.Key }

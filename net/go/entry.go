@@ -84,6 +84,14 @@ func (e Entry) Value() ([]byte, error) {
 	return e.Values[0].Data, nil
 }
 
+// version returns the version of a linearizable key, or zero if the key is absent.
+func (e Entry) version() Version {
+	if len(e.Values) == 0 {
+		return Version{}
+	}
+	return e.Values[0].Version
+}
+
 func requireOneValue(count int) error {
 	switch count {
 	case 0:

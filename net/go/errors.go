@@ -133,6 +133,8 @@ const (
 	StatusCursorOtherCluster   Status = 77
 	StatusCursorOtherNamespace Status = 78
 	StatusNoFeed               Status = 79
+	StatusNotInteger           Status = 80
+	StatusOverflow             Status = 81
 	StatusBusy                 Status = 96
 	StatusUnavailable          Status = 97
 	StatusRateLimited          Status = 98

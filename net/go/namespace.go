@@ -5,6 +5,7 @@ package annulus
 import (
 	"cmp"
 	"context"
+	"encoding/binary"
 	"errors"
 	"slices"
 	"sync/atomic"
@@ -20,8 +21,9 @@ const updateTimeout = 10 * time.Second
 // dropped and created again, the handle switches to the new one. If only one of the two has ordered items, the handle's
 // calls fail with [StatusNoNamespace] instead, and you must open the namespace again.
 type Namespace struct {
-	client *Client
-	info   atomic.Pointer[wire.Namespace]
+	client    *Client
+	info      atomic.Pointer[wire.Namespace]
+	hasWarned atomic.Bool
 }
 
 // Namespace returns the handle for an existing namespace, such as "default". It asks a node, so keep the handle.
@@ -98,12 +100,33 @@ func (ns *Namespace) Delete(ctx context.Context, key string, opts ...Option) (Wr
 	return ns.write(ctx, o.op, o.timeout)
 }
 
+// Add atomically adds delta to a key of a linearizable namespace, and returns the sum. The key stores decimal text, and
+// counts as 0 if it is absent. Add fails with [StatusNotInteger] or [StatusOverflow] without changing the key. It is
+// never resent after an unknown outcome.
+//
+// Add accepts the options [Timeout], [TTL] and [ExpiresAt]. An existing key keeps its expiry time.
+func (ns *Namespace) Add(ctx context.Context, key string, delta int64, opts ...Option) (int64, error) {
+	o, err := applyOptions(forAdd, opts)
+	if err != nil {
+		return 0, err
+	}
+	o.op.Verb, o.op.Key, o.op.Flags = wire.OpPut, key, o.op.Flags|wire.Add
+	o.op.Value = binary.LittleEndian.AppendUint64(nil, uint64(delta))
+	r := request{op: o.op, exactCall: "Add", withoutOnce: true}
+	if err := ns.execute(ctx, &r, o.timeout); err != nil {
+		return 0, err
+	}
+	return int64(binary.LittleEndian.Uint64(r.written.Context)), nil
+}
+
 // Update reads a key, writes the value that change returns on the condition that the key is unchanged, and returns that
 // value. The key keeps its expiry time, unless an option sets one. In a cluster, Update is atomic only in a linearizable
 // namespace. A nil value is written as an empty value, and does not delete the key.
 //
 // After a conflict, Update starts again, so change must be safe to call several times. If conflicts last until the
 // timeout, which is 10 s by default, the error matches [ErrConditionFalse]. An error from change is returned as it is.
+//
+// A client's updates of one key take turns within that timeout, so change must not call Update for the same key.
 func (ns *Namespace) Update(
 	ctx context.Context, key string, change func(current Entry) ([]byte, error), opts ...Option,
 ) ([]byte, error) {
@@ -112,6 +135,11 @@ func (ns *Namespace) Update(
 		return nil, err
 	}
 	whole := ns.client.newCall(ctx, cmp.Or(o.timeout, max(updateTimeout, ns.client.timeout)))
+	turn := turnKey{ns.Name(), key}
+	if err := ns.client.turns.take(&whole, turn); err != nil {
+		return nil, err
+	}
+	defer ns.client.turns.pass(turn)
 	stepTimeout := func() time.Duration {
 		return max(1, min(cmp.Or(o.timeout, ns.client.timeout), whole.deadline-cluster.Now()))
 	}

@@ -54,11 +54,7 @@ func (p *writerPool) claim(keyHash, wallUs, fence uint64) writer {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.number == 0 || p.number > wallUs+numberLeadMaxUs {
-		var random [8]byte
-		if _, err := rand.Read(random[:]); err != nil {
-			panic(err) // As rand.Read itself does from Go 1.24 on.
-		}
-		p.base, p.number = binary.LittleEndian.Uint64(random[:]), 0
+		p.base, p.number = binary.LittleEndian.Uint64(randomBytes(8)), 0
 	}
 	if p.used == nil {
 		p.used = map[writerBlock]uint64{}
@@ -72,6 +68,14 @@ func (p *writerPool) claim(keyHash, wallUs, fence uint64) writer {
 	p.used[block], p.number = used|1<<index, max(p.number+1, wallUs, fence+1)
 	p.isLarge = p.isLarge || len(p.used) > writerBlocksKeptMax
 	return writer{wire.Once{Client: p.base + block.first + index, Number: p.number}, p, block, 1 << index}
+}
+
+func randomBytes(size int) []byte {
+	random := make([]byte, size)
+	if _, err := rand.Read(random); err != nil {
+		panic(err) // As rand.Read itself does from Go 1.24 on.
+	}
+	return random
 }
 
 func (w *writer) release() {

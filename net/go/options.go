@@ -30,6 +30,8 @@ const (
 	forDeleteRange
 	forChanges
 	forAdmin
+	forAdd
+	forLock
 
 	// The operations of a batch share its timeout, so an option for one operation needs this use too.
 	forOperation
@@ -42,6 +44,8 @@ type options struct {
 	limit   int
 	prefix  string
 	follow  bool
+	wait    time.Duration
+	owner   string
 	invalid string // Why an option's argument is refused.
 }
 
@@ -74,7 +78,7 @@ func (o *options) require(condition bool, message string) {
 
 // Timeout replaces [Config.Timeout] for one call, or for each page of an iterator.
 func Timeout(d time.Duration) Option {
-	return Option{"Timeout", ^forOperation, func(o *options) {
+	return Option{"Timeout", ^(forOperation | forLock), func(o *options) {
 		o.timeout = d
 		o.require(d > 0, "the timeout must be positive")
 	}}
@@ -121,7 +125,7 @@ func millisecondsIn(d time.Duration) uint64 { return uint64((d-1)/time.Milliseco
 
 // TTL makes the value of a put or an update expire after d, which must be positive.
 func TTL(d time.Duration) Option {
-	return Option{"TTL", forPut | forUpdate | forOperation, func(o *options) {
+	return Option{"TTL", forAdd | forLock | forPut | forUpdate | forOperation, func(o *options) {
 		o.op.Flags, o.op.TTL = o.op.Flags|wire.WithTTL, millisecondsIn(d)
 		o.require(d > 0, "the TTL must be positive; for a value that never expires, use ExpiresAt(time.Time{})")
 	}}
@@ -130,7 +134,7 @@ func TTL(d time.Duration) Option {
 // ExpiresAt makes the value of a put or an update expire at t, or at once if t has passed. With the zero time, the value
 // never expires, even if the namespace has a default TTL.
 func ExpiresAt(t time.Time) Option {
-	return Option{"ExpiresAt", forPut | forUpdate | forOperation, func(o *options) { setExpiry(&o.op, t) }}
+	return Option{"ExpiresAt", forAdd | forPut | forUpdate | forOperation, func(o *options) { setExpiry(&o.op, t) }}
 }
 
 func setExpiry(op *wire.Op, t time.Time) {
@@ -157,6 +161,19 @@ func IfVersion(version Version) Option {
 // [Entry.Context] or [Written.Context].
 func WithContext(context []byte) Option {
 	return Option{"WithContext", forPut | forDelete | forOperation, func(o *options) { o.op.Context = context }}
+}
+
+// MaxWait makes [Namespace.Lock] fail with [ErrConditionFalse] if the lock is still held after d. Zero tries once.
+func MaxWait(d time.Duration) Option {
+	return Option{"MaxWait", forLock, func(o *options) {
+		o.wait = min(d, timeoutMax)
+		o.require(d >= 0, "the maximum wait must not be negative")
+	}}
+}
+
+// Owner appends a space and a text, such as the holder's address, to the 32 random digits that a lock's key stores.
+func Owner(text string) Option {
+	return Option{"Owner", forLock, func(o *options) { o.owner = text }}
 }
 
 // KeysOnly makes a scan or range omit the data of all values.

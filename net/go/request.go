@@ -23,6 +23,9 @@ type request struct {
 	pinned bool // The request fails rather than follow a namespace that was created again.
 	route  cluster.Route
 
+	// exactCall names the application's call if that requires a linearizable namespace.
+	exactCall string
+
 	pending      []*flight // Of the unanswered attempts, oldest first.
 	pendingSpace [1]*flight
 	attemptCount int
@@ -54,9 +57,10 @@ type request struct {
 	written wire.WriteReply
 }
 
-// A message is a request that is not about one key. Its functions receive the namespace's current ID.
+// A message is any other request. Its functions receive the namespace's current ID.
 type message struct {
 	isRange bool // It requires ordered items.
+	isWatch bool // Its reply is that of a GET, so it needs no decode.
 
 	token  func(namespace uint32) uint64 // Nil if any node will do.
 	encode func(b []byte, conn *cluster.Conn, namespace uint32) ([]byte, error)
@@ -69,6 +73,9 @@ func (r *request) bind(ns *Namespace) error {
 	r.opcode, r.ns, r.info = r.op.Verb, ns, ns.info.Load()
 	if r.op.Key == "" && !r.info.HasItems() {
 		return refusal(wire.BadRequest, "the key is empty")
+	}
+	if r.isLocalCondition() && r.exactCall == "" {
+		ns.warnOfCondition()
 	}
 	return nil
 }
@@ -90,6 +97,9 @@ func (r *request) hasOpenAttempt() bool { return r.unknown || len(r.pending) > 0
 
 // pick returns the connection for the next attempt, or ends the request.
 func (c *call) pick(r *request) *cluster.Conn {
+	if !c.checkMode(r) {
+		return nil
+	}
 	if r.message == nil {
 		hashed := r.op.Key
 		if r.info.HasItems() {
@@ -148,6 +158,9 @@ func (a attempt) hasOnce() bool { return a.flags&(wire.WithOnce|wire.WithBounds)
 
 func (c *call) encodeOp(b []byte, a *attempt, conn *cluster.Conn) (_ []byte, err error) {
 	r, op, server := a.request, a.op, &conn.Server
+	if op.Flags&wire.Add != 0 && !server.Has(wire.FeatureAdd) {
+		return b, refusal(wire.Unsupported, "the node does not support Add; upgrade the cluster")
+	}
 	if len(op.Context) > 0 {
 		op.Flags |= wire.WithContext
 	}
@@ -185,16 +198,19 @@ func (c *call) encodeOp(b []byte, a *attempt, conn *cluster.Conn) (_ []byte, err
 // decode reads a reply whose status states that the request was executed.
 func (r *request) decode(status wire.Status, body []byte, conn *cluster.Conn) (err error) {
 	switch {
-	case r.message != nil && status == wire.OK:
-		return r.message.decode(body, conn)
-	case r.message != nil:
-	case r.opcode == wire.OpGet && status != wire.ConditionFalse:
+	case r.message != nil && !r.message.isWatch:
+		if status == wire.OK {
+			return r.message.decode(body, conn)
+		}
+	case !r.opcode.Writes() && status != wire.ConditionFalse:
 		if r.read, err = wire.DecodeGet(body); err != nil || (r.read.Count > 0) == (status == wire.OK) {
 			return err
 		}
-	case r.opcode != wire.OpGet && status != wire.NotFound:
-		r.written, err = wire.DecodeWrite(body)
-		return err
+	case r.opcode.Writes() && status != wire.NotFound:
+		// The context of an ADD is its sum.
+		if r.written, err = wire.DecodeWrite(body); r.op.Flags&wire.Add == 0 || len(r.written.Context) == 8 {
+			return err
+		}
 	}
 	return wire.ErrMalformed
 }

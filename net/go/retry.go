@@ -171,8 +171,8 @@ func (c *call) rejected(a attempt, f *flight) retry {
 	if concernsNode && c.movesFreely(r, conn) {
 		return retry{}
 	}
-	if c.attemptTimeout != 0 && !c.client.cluster.HasUntried(&r.route) {
-		r.route.Tried = nil // A feed has the time to try all nodes again.
+	if c.isPatient() && !c.client.cluster.HasUntried(&r.route) {
+		r.route.Tried = nil // The call has the time to try all nodes again.
 	}
 	return next
 }

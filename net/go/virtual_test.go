@@ -57,6 +57,7 @@ type virtual struct {
 	*mock
 	t        *testing.T
 	began    time.Time
+	client   *annulus.Client // The last one.
 	arrivals []arrival
 
 	// Both may sleep. stall precedes the handling of every message, including HELLO and PING.
@@ -73,7 +74,7 @@ func inVirtualTime(t *testing.T, name string, mode wire.Mode, test func(*testing
 			v := &virtual{mock: newMock(nil, "a", "a", "a"), t: t, began: time.Now(), stall: func(int) {}}
 			v.mode, v.accept = mode, v.serve
 			v.respond = func(_ int, a arrival) *mockReply { return a.execute(0) }
-			v.features.Store(uint64(wire.FeatureOnce | wire.FeatureHedge))
+			v.features.Store(uint64(wire.FeatureOnce | wire.FeatureHedge | wire.FeatureAdd | wire.FeatureWatch))
 			test(t, v)
 		})
 	})
@@ -81,6 +82,7 @@ func inVirtualTime(t *testing.T, name string, mode wire.Mode, test func(*testing
 
 func (v *virtual) open(repeatWrites bool) *annulus.Namespace {
 	client := must(annulus.Connect(ctx, "node1", &annulus.Config{DialContext: v.dial, RepeatWrites: repeatWrites}))
+	v.client = client
 	v.t.Cleanup(func() { client.Close() })
 	return must(client.Namespace(ctx, "default"))
 }
@@ -136,6 +138,9 @@ func (v *virtual) process(node int, opcode wire.Opcode, body []byte) *mockReply 
 		return &mockReply{}
 	case wire.OpScan:
 		return v.arrive(node, wire.Op{Verb: opcode})
+	case wire.OpChanges: // A WATCH, with its wait in place of the TTL.
+		version := wire.Version{Timestamp: le.Uint64(body[16:])}
+		return v.arrive(node, wire.Op{Verb: opcode, TTL: uint64(le.Uint32(body[4:])), Version: version, Key: string(body[36:])})
 	case wire.OpBatch:
 		results, rest := slices.Clone(body[:wire.BatchHeaderSize]), body[wire.BatchHeaderSize:]
 		for i := range le.Uint32(body) {
@@ -157,7 +162,7 @@ func (v *virtual) arrive(node int, op wire.Op) *mockReply {
 	return v.respond(index, a)
 }
 
-// takeOp decodes an operation without a TTL or a context.
+// takeOp decodes an operation without a context.
 func takeOp(body *[]byte) wire.Op {
 	take := func(size int) (taken []byte) {
 		taken, *body = (*body)[:size], (*body)[size:]
@@ -166,7 +171,10 @@ func takeOp(body *[]byte) wire.Op {
 	head := take(16)
 	op := wire.Op{Verb: wire.Opcode(head[7]), Flags: le.Uint16(head[8:])}
 	if op.Flags&wire.IfVersion != 0 {
-		take(20)
+		op.Version.Timestamp = le.Uint64(take(20))
+	}
+	if op.Flags&wire.WithTTL != 0 {
+		op.TTL = le.Uint64(take(8))
 	}
 	if op.Flags&wire.WithOnce != 0 {
 		op.Once = wire.Once{Client: le.Uint64(take(8)), Number: le.Uint64(take(8))}

@@ -103,8 +103,60 @@ func (s *session) perform(c *command) ([]string, error) {
 		return describeEntries(ns.Scan(ctx, c.options...), name)
 	case "feed":
 		return readFeed(ctx, ns, c)
+	case "mode":
+		return append(ok, string(ns.Mode())), nil
+	case "add":
+		delta, err := strconv.ParseInt(second, 10, 64)
+		if err != nil {
+			return nil, err
+		}
+		sum, err := ns.Add(ctx, decodeKey(first), delta, c.options...)
+		return append(ok, strconv.FormatInt(sum, 10)), err
+	case "watch":
+		return watch(ctx, ns, c)
+	case "lock", "held", "unlock":
+		return s.useLock(ctx, ns, c)
 	}
 	return load(ctx, ns, c.arguments)
+}
+
+func watch(ctx context.Context, ns *annulus.Namespace, c *command) ([]string, error) {
+	count, err := strconv.Atoi(c.arguments[1])
+	if err != nil {
+		return nil, err
+	}
+	words := []string{"ok"}
+	for entry, err := range ns.Watch(ctx, decodeKey(c.arguments[0])) {
+		if err != nil {
+			return nil, err
+		}
+		value, err := entry.Value()
+		if words = append(words, describeEntry("value,"+encode(value), err)); len(words) > count {
+			break
+		}
+	}
+	return words, nil
+}
+
+func (s *session) useLock(ctx context.Context, ns *annulus.Namespace, c *command) ([]string, error) {
+	name := c.namespace + " " + c.arguments[0]
+	kept, isKept := s.locks.Load(name)
+	switch {
+	case c.name == "lock":
+		lock, err := ns.Lock(ctx, decodeKey(c.arguments[0]), c.options...)
+		if err != nil {
+			return nil, err
+		}
+		s.locks.Store(name, lock)
+		return []string{"ok", strconv.FormatUint(lock.Token(), 10)}, nil
+	case c.name == "held" && isKept && kept.(*annulus.Lock).Held():
+		return []string{"ok", "yes"}, nil
+	case c.name == "held":
+		return []string{"ok", "no"}, nil
+	case isKept:
+		return []string{"ok"}, kept.(*annulus.Lock).Unlock()
+	}
+	return []string{"ok"}, nil
 }
 
 func describeWrite(written annulus.Written, err error) ([]string, error) {

@@ -63,6 +63,7 @@ func run() error {
 type session struct {
 	client     *annulus.Client
 	namespaces sync.Map
+	locks      sync.Map // By namespace and key.
 }
 
 func (s *session) execute(words []string) string {

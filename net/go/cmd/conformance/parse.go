@@ -18,6 +18,7 @@ var errUnsupported = errors.New("unknown command or option")
 var argumentCounts = map[string]int{
 	"get": 1, "put": 2, "delete": 1, "sleep": 1, "read": 1, "write": 2, "remove": 1, "append": 2, "get-many": 1,
 	"put-many": 2, "pipeline": 2, "range": 1, "delete-range": 1, "scan": 0, "feed": 0, "login": 1, "load": 3,
+	"mode": 0, "add": 2, "watch": 2, "lock": 1, "held": 1, "unlock": 1,
 }
 
 type command struct {
@@ -69,6 +70,11 @@ func (c *command) addOption(name, value string) (err error) {
 	case "ttl":
 		duration, err = parseMilliseconds(value)
 		option = annulus.TTL(duration)
+	case "wait":
+		duration, err = parseMilliseconds(value)
+		option = annulus.MaxWait(duration)
+	case "owner":
+		option = annulus.Owner(decode(value))
 	case "context":
 		option = annulus.WithContext([]byte(decode(value)))
 	case "reverse":

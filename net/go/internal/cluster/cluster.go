@@ -152,7 +152,7 @@ func (c *Cluster) WallUs() uint64 { return uint64(c.wallOffsetUs.Load() + Now().
 
 // Sleep pauses, unless ctx ends or the cluster is closed.
 func (c *Cluster) Sleep(ctx context.Context, pause time.Duration) error {
-	return c.sleepOr(ctx, pause, nil)
+	return c.SleepOr(ctx, pause, nil)
 }
 
 // AwaitDeadline returns when ctx, which has a deadline, has ended. It gives up on a context that misses its deadline.
@@ -161,7 +161,8 @@ func (c *Cluster) AwaitDeadline(ctx context.Context) {
 	c.Sleep(ctx, max(0, time.Until(deadline))+time.Second)
 }
 
-func (c *Cluster) sleepOr(ctx context.Context, pause time.Duration, wake <-chan struct{}) error {
+// SleepOr is like Sleep, but also returns when wake is ready.
+func (c *Cluster) SleepOr(ctx context.Context, pause time.Duration, wake <-chan struct{}) error {
 	timer := time.NewTimer(pause)
 	defer timer.Stop()
 	select {
@@ -175,7 +176,17 @@ func (c *Cluster) sleepOr(ctx context.Context, pause time.Duration, wake <-chan 
 	return nil
 }
 
-// spawn starts a goroutine for which Close waits, unless Close has begun. The caller holds mu.
+// Context ends with Close.
+func (c *Cluster) Context() context.Context { return c.ctx }
+
+// Go starts a goroutine for which Close waits, unless Close has begun.
+func (c *Cluster) Go(task func()) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.spawn(task)
+}
+
+// spawn is Go for a caller that holds mu.
 func (c *Cluster) spawn(task func()) {
 	if c.ctx.Err() != nil {
 		return

@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"net"
 	"runtime"
 	"sync"
@@ -19,9 +20,10 @@ import (
 
 const (
 	// A request ID consists of a counter and, in these bits, the number of its slot, which is never zero.
-	slotMask = 1<<16 - 1
+	slotMask = 1<<15 - 1
 
 	remainingMax = 71 * time.Minute
+	forever      = time.Duration(math.MaxInt64)
 )
 
 var (
@@ -57,7 +59,8 @@ type Conn struct {
 	slots       []slot
 	free        []uint32 // Numbers of unused slots.
 	counter     uint32
-	outstanding int
+	watches     watches
+	outstanding int           // Without the watches.
 	bytes       int64         // Of the outstanding requests.
 	promptCount int           // The outstanding requests other than CHANGES, which may wait for records.
 	promptSince time.Duration // When promptCount last rose from zero.
@@ -88,6 +91,9 @@ func (s *slot) abandon(cause error) {
 
 // slot returns the current or last request with this ID, or nil.
 func (c *Conn) slot(id uint32) *slot {
+	if id&watchBit != 0 {
+		return c.watches.slots[id]
+	}
 	if number := int(id & slotMask); number > 0 && number <= len(c.slots) && c.slots[number-1].id == id {
 		return &c.slots[number-1]
 	}
@@ -95,11 +101,17 @@ func (c *Conn) slot(id uint32) *slot {
 }
 
 func (c *Conn) release(s *slot, result Result) {
-	c.health.release(s)
+	if s.opcode != wire.OpChanges {
+		c.health.release(s)
+	}
 	if s.attempt != nil {
 		s.attempt.end(result)
 	}
 	s.attempt, s.used = nil, false
+	if s.id&watchBit != 0 {
+		delete(c.watches.slots, s.id)
+		return
+	}
 	c.free = append(c.free, s.id&slotMask)
 	if s.opcode != wire.OpChanges {
 		c.promptCount--
@@ -168,7 +180,7 @@ func (c *Conn) Send(a *Attempt) {
 	now := Now()
 	a.queuedAt, a.lateAt = now, now+a.Delay
 	c.checkAt(min(c.checkLate(a, now), now+tick), now)
-	if len(c.queue) == 0 && c.hasRoom(len(a.Body)) {
+	if (len(c.queue) == 0 && c.hasRoom(len(a.Body))) || wire.IsWatch(a.Opcode, a.Body) {
 		c.start(a, now)
 	} else {
 		c.queue = append(c.queue, a)
@@ -207,7 +219,8 @@ func (c *Conn) start(a *Attempt, now time.Duration) {
 	}
 }
 
-func (c *Conn) appendRequest(opcode wire.Opcode, body []byte, now, remaining time.Duration) *slot {
+// takeSlot counts a request against the window.
+func (c *Conn) takeSlot(opcode wire.Opcode, bodySize int, now time.Duration) *slot {
 	if len(c.free) == 0 {
 		c.slots = append(c.slots, slot{})
 		c.free = append(c.free, uint32(len(c.slots)))
@@ -215,18 +228,8 @@ func (c *Conn) appendRequest(opcode wire.Opcode, body []byte, now, remaining tim
 	number := c.free[len(c.free)-1]
 	c.free = c.free[:len(c.free)-1]
 	c.counter++
-	header := wire.Header{ID: c.counter<<16 | number, Time: uint32(remaining.Microseconds()), Opcode: opcode}
-	if c.Server.Has(wire.FeatureMap) {
-		header.Code = c.cluster.ring.Load().hint()
-	}
-	if opcode.Writes() && c.Server.Has(wire.FeatureDeadline) {
-		header.Time, header.Flags = c.clock.deadline(now, remaining), wire.FlagAbsolute
-	}
 	s := &c.slots[number-1]
-	*s = slot{
-		used: true, opcode: opcode, hint: header.Code, id: header.ID,
-		size: int64(wire.HeaderSize + len(body)), position: c.out.Position, sentAt: now,
-	}
+	*s = slot{id: c.counter<<16 | number, size: int64(wire.HeaderSize + bodySize)}
 	if c.outstanding == 0 {
 		c.watchdog.quietSince = now
 	}
@@ -237,6 +240,23 @@ func (c *Conn) appendRequest(opcode wire.Opcode, body []byte, now, remaining tim
 	}
 	c.outstanding++
 	c.bytes += s.size
+	return s
+}
+
+func (c *Conn) appendRequest(opcode wire.Opcode, body []byte, now, remaining time.Duration) (s *slot) {
+	if wire.IsWatch(opcode, body) {
+		s = c.watches.add()
+	} else {
+		s = c.takeSlot(opcode, len(body), now)
+	}
+	header := wire.Header{ID: s.id, Time: uint32(remaining.Microseconds()), Opcode: opcode}
+	if c.Server.Has(wire.FeatureMap) {
+		header.Code = c.cluster.ring.Load().hint()
+	}
+	if opcode.Writes() && c.Server.Has(wire.FeatureDeadline) {
+		header.Time, header.Flags = c.clock.deadline(now, remaining), wire.FlagAbsolute
+	}
+	s.used, s.opcode, s.hint, s.position, s.sentAt = true, opcode, header.Code, c.out.Position, now
 	if len(c.out.Buffer) == 0 {
 		signal(c.wake, struct{}{})
 	}
@@ -337,6 +357,7 @@ func (c *Conn) retire() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stopSending(errRetired)
+	c.watches.abandon(forever, errRetired)
 	c.closeIfDrained()
 }
 
@@ -346,8 +367,8 @@ func (c *Conn) stopSending(cause error) {
 	c.setSilent(false)
 	unsent := c.out.Position - uint64(len(c.out.Buffer))
 	c.out = wire.Writer{Position: unsent}
-	for i := range c.slots {
-		if s := &c.slots[i]; s.used && s.position >= unsent {
+	for s := range c.usedSlots() {
+		if s.position >= unsent {
 			c.release(s, Result{Err: cause})
 		}
 	}
@@ -387,9 +408,7 @@ func (c *Conn) Fail(cause error) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for i := range c.slots {
-		if s := &c.slots[i]; s.used {
-			c.release(s, Result{Err: cause, Sent: true})
-		}
+	for s := range c.usedSlots() {
+		c.release(s, Result{Err: cause, Sent: true})
 	}
 }

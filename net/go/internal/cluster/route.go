@@ -221,9 +221,9 @@ func (c *Cluster) Pick(ctx context.Context, route *Route, deadline time.Duration
 			c.markFailed(node, fmt.Errorf("connecting to node %d takes too long", node.id))
 			awaited = nil
 		case node != nil:
-			err = c.sleepOr(ctx, min(wake, giveUp)-now, changed)
+			err = c.SleepOr(ctx, min(wake, giveUp)-now, changed)
 		default:
-			err = c.sleepOr(ctx, wake-now, changed)
+			err = c.SleepOr(ctx, wake-now, changed)
 		}
 		switch {
 		case err == nil:

@@ -84,6 +84,7 @@ func (c *Conn) check() {
 	now, w := Now(), &c.watchdog
 	next, isAwaited := c.expire(now, failOver)
 	w.due = 0
+	c.checkWatches(now, failOver)
 	var isDead, isSilent bool
 	if c.outstanding > 0 {
 		// Silence counts from the probe, so that a pause of the client itself is not blamed on the node.

@@ -30,6 +30,8 @@ const (
 	FeatureChanges
 	FeatureDeadline
 	FeatureHedge
+	FeatureAdd
+	FeatureWatch
 
 	AllFeatures Features = 1<<iota - 1
 )

@@ -1,4 +1,4 @@
-// GET, PUT, DELETE and BATCH, and the tokens of keys.
+// GET, PUT, DELETE, WATCH and BATCH, and the tokens of keys.
 
 package wire
 
@@ -20,6 +20,7 @@ const (
 	Repeated    = 1 << 12
 	Direct      = 1 << 13
 	WithBounds  = 1 << 14
+	Add         = 1 << 15
 )
 
 // Special values of the TTL field.
@@ -36,6 +37,10 @@ type Version struct {
 }
 
 func (d *decoder) version() Version { return Version{d.u64(), d.u64(), d.u32()} }
+
+func (v Version) append(b []byte) []byte {
+	return le.AppendUint32(le.AppendUint64(le.AppendUint64(b, v.Timestamp), v.Sequence), v.Origin)
+}
 
 // Timestamp converts a time since 2024, or a difference of two, to the unit of timestamps.
 func Timestamp(d time.Duration) uint64 { return uint64(max(0, d.Microseconds())) << 12 }
@@ -71,8 +76,7 @@ func (o *Op) Append(b []byte, namespace uint32) []byte {
 	b = append(le.AppendUint32(b, namespace), o.Level, o.Primary, o.Durable, byte(o.Verb))
 	b = le.AppendUint32(le.AppendUint16(le.AppendUint16(b, o.Flags), uint16(len(o.Key))), argument)
 	if o.Flags&IfVersion != 0 {
-		b = le.AppendUint64(le.AppendUint64(b, o.Version.Timestamp), o.Version.Sequence)
-		b = le.AppendUint32(b, o.Version.Origin)
+		b = o.Version.append(b)
 	}
 	if o.Flags&WithTTL != 0 {
 		b = le.AppendUint64(b, o.TTL)
@@ -96,6 +100,21 @@ func (o *Op) CapOffset(end int) int { return end - len(o.Value) - len(o.Key) - 8
 
 // SetCap overwrites the cap at the start of field.
 func SetCap(field []byte, timestamp uint64) { le.PutUint64(field, timestamp) }
+
+// The flag of CHANGES that makes it a WATCH.
+const watchFlag, watchFlagOffset = 8, 12
+
+// AppendWatch encodes a request that waits until a key differs from a version, which is zero for an absent key.
+func AppendWatch(b []byte, namespace, waitMs uint32, version Version, key string) []byte {
+	b = le.AppendUint32(le.AppendUint32(b, namespace), waitMs)
+	b = le.AppendUint32(le.AppendUint16(le.AppendUint16(b, 0), uint16(len(key))), watchFlag)
+	return append(version.append(b), key...)
+}
+
+// IsWatch reports whether a request is a WATCH.
+func IsWatch(opcode Opcode, body []byte) bool {
+	return opcode == OpChanges && len(body) > watchFlagOffset && body[watchFlagOffset]&watchFlag != 0
+}
 
 // A Value is a key's value or one of its siblings.
 type Value struct {

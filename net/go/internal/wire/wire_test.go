@@ -86,6 +86,8 @@ func TestRequestsMatchTheVectors(t *testing.T) {
 		"changes": (&Changes{
 			WaitMs: 500, Since: Watermark{testCluster, 0xfeed, 5, timestamp + 7, 1}, Ranges: []TokenRange{Tokens(1)}, Prefix: "user:",
 		}).Append(nil, 1),
+		"add":   op(Op{Verb: OpPut, Flags: Add | WithTTL, TTL: 60_000, Key: "stock", Value: le.AppendUint64(nil, 1<<64-2)}),
+		"watch": AppendWatch(nil, 1, 500, Version{timestamp + 6, 6, 1}, "user:1"),
 		"admin": AppendAdmin(nil, "ns.list", []byte("{}")),
 	} {
 		want := all[name+"-request"]

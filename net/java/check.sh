@@ -100,6 +100,11 @@ done
 if [ "$mode" = check ]; then
     echo "== the example of the manual"
     java "${quick[@]}" -cp "$out/annulus.jar" Example.java "$address" | diff - <(block text)
+    echo "== inexact conditions are logged once per namespace"
+    printf '%s\n' 'append a v' 'write b v if=absent' 'append a v ns=seats' 'put a v ns=users' |
+        ANNULUS_ADDRESS=$address ANNULUS_TIMEOUT_MS=60000 \
+            java "${quick[@]}" -cp "$out/annulus.jar:$out/driver-java.jar" annulus.conformance.Driver 2>&1 |
+        grep -c 'are not exact' | diff - <(echo 1)
 fi
 
 echo "== the test program"

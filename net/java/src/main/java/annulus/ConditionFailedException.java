@@ -2,7 +2,7 @@ package annulus;
 
 import java.util.Optional;
 
-/** The condition of a write was false, or an update had conflicts until its deadline. Nothing was written. */
+/** A condition was false, a lock was held, or an update had conflicts until its deadline. Nothing was written. */
 public final class ConditionFailedException extends AnnulusException {
     private static final long serialVersionUID = 1;
 
@@ -10,8 +10,12 @@ public final class ConditionFailedException extends AnnulusException {
 
     /** Creates the exception. The version is null if the key is absent. */
     public ConditionFailedException(Version currentVersion) {
-        super(Status.CONDITION_FALSE, "the condition is false: the key "
-                + (currentVersion == null ? "is absent" : "has version " + currentVersion));
+        this("the condition is false: the key "
+                + (currentVersion == null ? "is absent" : "has version " + currentVersion), currentVersion);
+    }
+
+    ConditionFailedException(String message, Version currentVersion) {
+        super(Status.CONDITION_FALSE, message);
         this.currentVersion = currentVersion;
     }
 

@@ -15,6 +15,8 @@ final class KeyCall<T> extends Call<T> {
     static final Function<Object, Optional<byte[]>> TO_BYTES = answer -> ((Entry) answer).value().map(Value::bytes);
     static final Function<Object, Entry> TO_ENTRY = Entry.class::cast;
     static final Function<Object, WriteResult> TO_WRITTEN = WriteResult.class::cast;
+    /** Makes a PUT an ADD, whose value is the delta, and whose reply has the sum as its context. */
+    static final Function<Object, Long> TO_SUM = answer -> new Reader(((WriteResult) answer).context()).i64();
 
     private static final int IF_ABSENT = 1 << 4;
     private static final int IF_VERSION = 1 << 5;
@@ -22,6 +24,7 @@ final class KeyCall<T> extends Call<T> {
     private static final int CONTEXT = 1 << 7;
     private static final int ONCE = 1 << 8;
     private static final int NO_CONTEXT = 1 << 11;
+    private static final int ADD = 1 << 15;
 
     private final Operation operation;
     private final Level level;
@@ -32,6 +35,14 @@ final class KeyCall<T> extends Call<T> {
         this.operation = operation;
         this.conversion = conversion;
         level = operation.verb() == Wire.GET ? namespace.readLevel : namespace.writeLevel;
+        if (isAdd()) {
+            omitsIdempotencyKey = true;
+            requireLinearizable("add");
+        }
+    }
+
+    private boolean isAdd() {
+        return TO_SUM.equals(conversion);
     }
 
     @Override
@@ -47,6 +58,8 @@ final class KeyCall<T> extends Call<T> {
         Checks.require(operation.verb() == Wire.PUT
                 || options.expiry == Expiry.DEFAULT && options.condition != Condition.IF_ABSENT,
                 "a delete accepts neither an expiry nor ifAbsent");
+        Checks.require(!isAdd() || options.condition == Condition.NONE && options.context.length == 0,
+                "add accepts neither a condition nor a context");
         return key.isItem() ? Wire.token(binding.id(), key.encoded, 2, key.groupSize, hashSeed)
                 : Wire.token(binding.id(), key.encoded, 0, key.encoded.length, hashSeed);
     }
@@ -85,6 +98,10 @@ final class KeyCall<T> extends Call<T> {
         if (TO_BYTES.equals(conversion) && server.has(Hello.NO_CONTEXT)) {
             flags |= NO_CONTEXT;
         }
+        if (isAdd()) {
+            Checks.feature(server, Hello.ADD, "add");
+            flags |= ADD;
+        }
         ByteBuffer body = Wire.buffer(size).putInt(binding.id()).putInt(level.code | operation.verb() << 24)
                 .putInt(flags | key.length << 16).putInt(value.length);
         if ((flags & IF_VERSION) != 0) {
@@ -121,15 +138,14 @@ final class KeyCall<T> extends Call<T> {
     @Override
     protected Object decode(int status, Reader reply) {
         if (operation.verb() == Wire.GET) {
-            Entry entry = Replies.entry(operation.key(), reply);
-            Reader.check(entry.values().isEmpty() == (status == Wire.NOT_FOUND), "the status contradicts the values");
-            return entry;
+            return Replies.entry(operation.key(), status, reply);
         }
         WriteResult written = Replies.written(reply);
         if (status == Wire.OK) {
+            Reader.check(!isAdd() || written.context().length == Long.BYTES, "the sum has the wrong size");
             return written;
         }
-        Version current = written.version().equals(new Version(0, 0, 0)) ? null : written.version();
+        Version current = written.version().equals(Watcher.ABSENT) ? null : written.version();
         Version expected = operation.options().version;
         return new Conflict(new ConditionFailedException(current), current != null && expected != null
                 && Long.compareUnsigned(current.timestamp(), expected.timestamp()) < 0);

@@ -51,6 +51,11 @@ public final class Namespace {
         return name;
     }
 
+    /** Returns the namespace's mode. */
+    public NamespaceMode mode() {
+        return entry.mode();
+    }
+
     /** Returns whether the keys consist of a group and an item. */
     public boolean hasItems() {
         return entry.hasItems();
@@ -146,6 +151,7 @@ public final class Namespace {
     /**
      * Replaces a key's values with a function of them, keeps the expiry time, and returns the new value. After a
      * conflict with another write, the update starts again. In a cluster, it is exact only in a linearizable namespace.
+     * A client's updates of one key take turns, and the wait counts against their timeout.
      *
      * @param function returns the new value, or null to delete the key; runs on the calling thread, possibly many times
      * @throws ConditionFailedException if conflicts persist until the {@linkplain Client.Builder#updateTimeout timeout}
@@ -161,6 +167,66 @@ public final class Namespace {
         Objects.requireNonNull(key, "key");
         Objects.requireNonNull(function, "function");
         return new Update(this, key, function).start();
+    }
+
+    /** Calls {@link #add(Key, long, WriteOptions)} with the namespace's default TTL. */
+    public long add(Key key, long delta) {
+        return add(key, delta, WriteOptions.NONE);
+    }
+
+    /**
+     * Atomically adds to a key of a linearizable namespace, and returns the sum. The key stores decimal text, and
+     * counts as 0 if it is absent. The call is never resent after an unknown outcome.
+     *
+     * @param options the expiry of a new key; an existing key keeps its own
+     * @throws RefusedException with {@link RefusedException#NOT_INTEGER} or {@link RefusedException#OVERFLOW}
+     */
+    public long add(Key key, long delta, WriteOptions options) {
+        return call(Operation.add(key, delta, options), KeyCall.TO_SUM);
+    }
+
+    /** Starts {@link #add(Key, long)}. */
+    public CompletableFuture<Long> addAsync(Key key, long delta) {
+        return addAsync(key, delta, WriteOptions.NONE);
+    }
+
+    /** Starts {@link #add(Key, long, WriteOptions)}. */
+    public CompletableFuture<Long> addAsync(Key key, long delta, WriteOptions options) {
+        return start(Operation.add(key, delta, options), KeyCall.TO_SUM, Order.HOLD);
+    }
+
+    /** Returns a watch of a key in a linearizable namespace. */
+    public KeyWatch watch(Key key) {
+        return new KeyWatch(this, Objects.requireNonNull(key, "key"));
+    }
+
+    /** Calls {@link #lock(Key, LockOptions)} with a TTL of 10 s and an unlimited wait. */
+    public KeyLock lock(Key key) {
+        return lock(key, new LockOptions());
+    }
+
+    /**
+     * Waits until a key of a linearizable namespace is absent, and then holds it. Locks are not reentrant, and waiters
+     * are not served in order.
+     *
+     * @throws ConditionFailedException if the lock is still held after {@link LockOptions#maxWait}
+     */
+    public KeyLock lock(Key key, LockOptions options) {
+        engine.beforeBlocking();
+        CompletableFuture<KeyLock> future = lockAsync(key, options);
+        try {
+            return Engine.resultOf(future, false);
+        } catch (NotStartedException error) {
+            // The lock may have arrived together with an interrupt, and would then renew itself without a holder.
+            future.thenAccept(KeyLock::closeAsync);
+            throw error;
+        }
+    }
+
+    /** Starts {@link #lock(Key, LockOptions)}. If cancelling the future returns false, close the lock that it has. */
+    public CompletableFuture<KeyLock> lockAsync(Key key, LockOptions options) {
+        Objects.requireNonNull(key, "key");
+        return LockAcquisition.start(this, key, Objects.requireNonNull(options, "options"));
     }
 
     /** Executes a batch within one timeout, and returns the outcomes in the order of the operations. */
@@ -241,12 +307,17 @@ public final class Namespace {
     }
 
     private <T> T call(Operation operation, Function<Object, T> conversion) {
-        return engine.await(() -> start(operation, conversion, Order.WAIT), operation.verb() != Wire.GET);
+        Order order = Update.isCalledBack(entry, operation.key()) ? Order.NONE : Order.WAIT;
+        return engine.await(() -> start(operation, conversion, order), operation.verb() != Wire.GET);
     }
 
     private <T> CompletableFuture<T> start(Operation operation, Function<Object, T> conversion, Order order) {
+        return engine.submit(newCall(operation, conversion, order));
+    }
+
+    <T> KeyCall<T> newCall(Operation operation, Function<Object, T> conversion, Order order) {
         KeyCall<T> call = new KeyCall<>(this, operation, conversion, timeout, Loop.time());
         call.orderBy(operation.key(), order);
-        return engine.submit(call);
+        return call;
     }
 }

@@ -18,6 +18,10 @@ record Operation(int verb, Key key, byte[] value, WriteOptions options) {
         return new Operation(Wire.PUT, key, Objects.requireNonNull(value, "value").clone(), options);
     }
 
+    static Operation add(Key key, long delta, WriteOptions options) {
+        return new Operation(Wire.PUT, key, Wire.buffer(Long.BYTES).putLong(delta).array(), options);
+    }
+
     static Operation delete(Key key, WriteOptions options) {
         return new Operation(Wire.DELETE, key, Wire.EMPTY, options);
     }

@@ -19,17 +19,30 @@ final class PageHandover<P> {
 
     synchronized CompletableFuture<P> next() {
         if (offered != null && !offered.isDone()) {
-            throw new IllegalStateException("the previous page has not arrived yet");
+            throw new IllegalStateException("the previous result has not arrived yet");
         }
         if (!hasMore()) {
             throw new NoSuchElementException("there are no more pages");
         }
-        if (!isPageLeft()) {
-            fetched = source.fetch();
-        }
+        boolean isLeft = isPageLeft();
+        CompletableFuture<P> page = isLeft ? fetched : source.fetch();
+        fetched = page;
         offered = new PageFuture<>();
-        Futures.forward(fetched, offered);
+        // A watch can outlast any number of cancelled waits, so they share one callback.
+        if (!isLeft || page.isDone()) {
+            page.whenComplete((value, error) -> offer(page));
+        }
         return offered;
+    }
+
+    private void offer(CompletableFuture<P> page) {
+        CompletableFuture<P> target;
+        synchronized (this) {
+            target = page == fetched ? offered : null;
+        }
+        if (target != null) {
+            Futures.forward(page, target);
+        }
     }
 
     private boolean isPageLeft() {

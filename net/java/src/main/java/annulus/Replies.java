@@ -1,6 +1,7 @@
 package annulus;
 
 import annulus.internal.Reader;
+import annulus.internal.Wire;
 import java.util.ArrayList;
 import java.util.List;
 
@@ -16,6 +17,12 @@ final class Replies {
     record Row(int kind, Key key, Value value) { }
 
     private Replies() { }
+
+    static Entry entry(Key key, int status, Reader body) {
+        Entry entry = entry(key, body);
+        Reader.check(entry.values().isEmpty() == (status == Wire.NOT_FOUND), "the status contradicts the values");
+        return entry;
+    }
 
     static Entry entry(Key key, Reader body) {
         body.skip(8);

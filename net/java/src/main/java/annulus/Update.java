@@ -3,6 +3,7 @@ package annulus;
 import static annulus.internal.Loop.MS;
 
 import annulus.internal.Call.Order;
+import annulus.internal.Catalog;
 import annulus.internal.Engine;
 import annulus.internal.Gate;
 import annulus.internal.Loop;
@@ -18,14 +19,19 @@ import java.util.function.Function;
 
 /** Reads a key, and writes a function of it on the condition that the key is unchanged (rule 35). */
 final class Update {
+    /** The blocking update that the thread is in. */
+    private static final ThreadLocal<Update> BLOCKING = new ThreadLocal<>();
+
     private final CompletableFuture<Optional<byte[]>> result = new CompletableFuture<>();
     private final Namespace namespace;
     private final Key key;
     private final Function<Entry, byte[]> function;
     private final long deadline;
     private Executor executor = Runnable::run;
-    private Order order = Order.NONE;
     private int conflicts;
+
+    /** The name of a second line for the key, in which only updates wait. */
+    private record Turn(Key key) { }
 
     Update(Namespace namespace, Key key, Function<Entry, byte[]> function) {
         this.namespace = namespace;
@@ -34,18 +40,18 @@ final class Update {
         deadline = Loop.time() + namespace.updateTimeout;
     }
 
+    /**
+     * Returns whether the thread runs the function of a blocking update of the key. Its blocking calls must not wait in
+     * the key's line, because an asynchronous update may hold that line while it waits for its turn.
+     */
+    static boolean isCalledBack(Catalog.Entry entry, Key key) {
+        Update update = BLOCKING.get();
+        return update != null && update.namespace.entry == entry && update.key.equals(key);
+    }
+
     /** Holds the key from the first read to the last write, so that the caller's later calls see the update. */
     CompletableFuture<Optional<byte[]>> start() {
-        Gate gate = new Gate(namespace.entry, key, namespace.updateTimeout);
-        Futures.then(gate.future, result, (nothing, error) -> {
-            result.whenComplete((value, failure) -> gate.open());
-            if (error == null) {
-                read(0);
-            } else {
-                result.completeExceptionally(error);
-            }
-        });
-        namespace.engine.submit(gate);
+        takeTurn(Order.HOLD);
         return result;
     }
 
@@ -54,17 +60,41 @@ final class Update {
         namespace.engine.beforeBlocking();
         BlockingQueue<Runnable> steps = new LinkedBlockingQueue<>();
         executor = steps::add;
-        order = Order.WAIT;
         result.whenComplete((value, error) -> steps.add(() -> { }));
-        read(0);
+        if (isCalledBack(namespace.entry, key)) {
+            read(0);
+        } else {
+            takeTurn(Order.WAIT);
+        }
+        Update outer = BLOCKING.get();
+        BLOCKING.set(this);
         try {
             while (!result.isDone()) {
                 steps.take().run();
             }
         } catch (InterruptedException e) {
             throw Engine.interrupted(result, true);
+        } finally {
+            BLOCKING.set(outer);
         }
         return Engine.resultOf(result, true);
+    }
+
+    private void takeTurn(Order amongCalls) {
+        pass(key, amongCalls, () -> pass(new Turn(key), Order.HOLD, () -> read(0)));
+    }
+
+    private void pass(Object line, Order order, Runnable next) {
+        Gate gate = new Gate(namespace.entry, line, order, slack());
+        Futures.then(gate.future, result, (nothing, error) -> {
+            result.whenComplete((value, failure) -> gate.open());
+            if (error != null) {
+                result.completeExceptionally(error);
+            } else if (!result.isDone()) {
+                next.run();
+            }
+        });
+        namespace.engine.submit(gate);
     }
 
     private void read(long pause) {
@@ -104,9 +134,13 @@ final class Update {
                 || error instanceof RefusedException refusal && refusal.status() == Status.BAD_CONTEXT;
     }
 
-    /** Gives up early enough for the last write not to time out with an unknown outcome. */
+    /** Returns how long the update can wait, so that its last write does not time out with an unknown outcome. */
+    private long slack() {
+        return deadline - Loop.time() - namespace.updateTimeout / 10;
+    }
+
     private boolean readAgain() {
-        long slack = deadline - Loop.time() - namespace.updateTimeout / 10;
+        long slack = slack();
         if (slack > 0) {
             read(ThreadLocalRandom.current().nextLong(Math.min(slack, 2 * MS << Math.min(conflicts++, 7))));
         }
@@ -120,7 +154,7 @@ final class Update {
         long timeout = Math.max(0, Math.min(namespace.timeout, deadline - start));
         KeyCall<T> call = new KeyCall<>(namespace, operation, conversion, timeout, start);
         call.delay(pause);
-        call.orderBy(key, order);
+        call.orderBy(key, Order.NONE);
         Futures.then(Futures.partOf(result, call.future), result, next);
         namespace.engine.submit(call);
     }

@@ -93,6 +93,43 @@ class ClusterTest {
     }
 
     @Test
+    void counterIsWatched() {
+        Namespace exact = client.namespace("exact");
+        Key key = Key.of("watched");
+        try (KeyWatch watch = exact.watch(key)) {
+            assertEquals(List.of(), watch.next().values());
+            CompletableFuture<Entry> next = watch.nextAsync();
+            assertEquals(-5, exact.add(key, -5));
+            assertEquals("-5", next.join().value().orElseThrow().text());
+            assertEquals(RefusedException.OVERFLOW,
+                    assertThrows(RefusedException.class, () -> exact.add(key, Long.MIN_VALUE)).code());
+            exact.delete(key);
+            assertEquals(List.of(), watch.iterator().next().values());
+        }
+    }
+
+    @Test
+    void lockPassesToAWaiterAndReportsItsLoss() {
+        Key key = Key.of("lock");
+        LockOptions lasting = new LockOptions().ttl(Duration.ofHours(1));
+        Namespace exact = client.namespace("exact");
+        KeyLock first = exact.lock(key, lasting);
+        exact.lockAsync(key, lasting).cancel(false);
+        CompletableFuture<KeyLock> waiter = exact.lockAsync(key, new LockOptions().ttl(Duration.ofSeconds(3)));
+        assertThrows(ConditionFailedException.class, () -> exact.lock(key, lasting.maxWait(Duration.ofMillis(50))));
+        Thread.currentThread().interrupt();
+        first.close();
+        assertTrue(Thread.interrupted() && first.lost().isDone() && waiter.join().token() > first.token());
+        exact.delete(key);
+        waiter.join().lost().join();
+        CompletableFuture<Void> lost;
+        try (Client other = builder(nodes.login).connect()) {
+            lost = other.namespace("exact").lock(key, lasting).lost();
+        }
+        lost.join();
+    }
+
+    @Test
     void invalidCallsAreRefused() {
         Namespace plain = client.namespace("default");
         Key key = Key.of("key");

@@ -239,6 +239,11 @@ class HedgeTest extends HedgeFixture {
     }
 
     @Test
+    void addIsNotHedged() {
+        assertEquals(1 << 15, assertNotHedged(open("linearizable").addAsync(KEY, 1)).flags());
+    }
+
+    @Test
     void rateLimitPausesHedges() {
         CompletableFuture<?> get = open("lww").getAsync(KEY);
         next(0, 1);

@@ -160,6 +160,20 @@ class ThreadingTest {
         })));
     }
 
+    @Test
+    void blockingAndAsynchronousUpdatesTakeTurns() {
+        CompletableFuture<Object> later = new CompletableFuture<>();
+        namespace.update(KEY, entry -> {
+            Throwable error = errorOf(namespace.withTimeout(Duration.ofMillis(50)).updateAsync(KEY, old -> VALUE));
+            assertEquals(Status.EXPIRED, assertInstanceOf(NotStartedException.class, error).status());
+            namespace.updateAsync(KEY, old -> VALUE).thenAccept(later::complete);
+            namespace.get(KEY);
+            assertEquals(2, server.received.size());
+            return VALUE;
+        });
+        later.join();
+    }
+
     private <T> T inCallback(Supplier<T> action) {
         CompletableFuture<T> result = new CompletableFuture<>();
         runOnClientThread(() -> result.completeAsync(action, Runnable::run));

@@ -5,9 +5,12 @@ import annulus.NotStartedException;
 import annulus.Status;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ThreadLocalRandom;
 
 /** One operation of the application, across all its attempts. A subclass encodes the request and decodes the reply. */
 public abstract class Call<T> implements Loop.Task, Runnable {
+    private static final int WATCH_DOUBLINGS_MAX = 5;
+
     public final CompletableFuture<T> future = new CompletableFuture<>();
 
     /** The namespace ID of the next attempt. */
@@ -16,6 +19,7 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     protected IdempotencyKeys.Id idempotencyKey;
     /** Whether the next attempt needs an empty ONCE field, for its timestamp bounds. */
     protected boolean hasBounds;
+    protected boolean omitsIdempotencyKey;
 
     final int opcode;
     final Catalog.Entry namespace;
@@ -27,6 +31,9 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     KeyOrder.Line heldLine;
     long delay;
     boolean isPinned;
+    /** The name of the application's call if that requires a linearizable namespace, or null. */
+    String exactCall;
+    boolean isPartOfWatch;
 
     // The list of running calls.
     Call<?> previous;
@@ -64,7 +71,6 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     /** Whether a refusal has ended the hedging of the unanswered attempts. */
     boolean isRefused;
     boolean hasMovedAtOnce;
-    boolean omitsIdempotencyKey;
     boolean hasFailedOver;
     boolean hasSlowAttempt;
     List<Node> tried;
@@ -116,6 +122,27 @@ public abstract class Call<T> implements Loop.Task, Runnable {
         isPinned = pinned != null;
     }
 
+    public final void requireLinearizable(String callName) {
+        exactCall = callName;
+    }
+
+    /** Makes the call retry without the budget, and continue the growing pauses of a watch (rule 54). */
+    public final void joinWatch(int earlierFailures) {
+        isPartOfWatch = true;
+        retries = earlierFailures;
+    }
+
+    /** Returns the argument of {@link #joinWatch} for the call that follows this failed one. */
+    public final int watchFailures() {
+        return Math.min(retries + 1, WATCH_DOUBLINGS_MAX);
+    }
+
+    /** Returns a pause of a watch after the last failure. */
+    public final long watchPause() {
+        long bound = Math.min(Loop.SECOND, 50 * Loop.MS << Math.min(retries, WATCH_DOUBLINGS_MAX));
+        return (failure == null ? 0 : failure.retryAfter()) + ThreadLocalRandom.current().nextLong(bound);
+    }
+
     /** Returns the token by which the call is routed, or throws the reason to refuse the call. */
     protected abstract long token(long hashSeed);
 
@@ -146,6 +173,10 @@ public abstract class Call<T> implements Loop.Task, Runnable {
 
     final boolean isWrite() {
         return opcode == Wire.PUT || opcode == Wire.DELETE;
+    }
+
+    final boolean isWatch() {
+        return isPartOfWatch && opcode == Wire.CHANGES;
     }
 
     final boolean isRepeatable() {

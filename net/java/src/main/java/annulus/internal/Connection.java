@@ -18,6 +18,7 @@ final class Connection {
     /** Further calls stay in the queue, where they can still move to another node or end as not started. */
     private static final int UNSENT_BYTES_MAX = 64 << 10;
     private static final int PARTIAL_BYTES_MAX = 256 << 20;
+    private static final long WATCH_SILENCE_MAX = 700 * MS;
 
     final Address address;
     final Outstanding outstanding = new Outstanding();
@@ -179,10 +180,10 @@ final class Connection {
     }
 
     private void send(int opcode, Attempt first, byte[] body, long deadline) {
-        if (outstanding.count == 0) {
+        Request request = new Request(opcode, first, HEADER_SIZE + body.length, loop.now);
+        if (outstanding.count == 0 && !request.isWatch()) {
             quietSince = loop.now;
         }
-        Request request = new Request(opcode, first, HEADER_SIZE + body.length, loop.now);
         outstanding.add(request);
         for (Attempt attempt = first; attempt != null; attempt = attempt.nextInRequest) {
             attempt.onSent(request);
@@ -325,14 +326,14 @@ final class Connection {
         } else if (outstanding.count == 0) {
             if (state == State.RETIRED) {
                 close(Failure.local("the connection was retired"));
+            } else if (state == State.READY && outstanding.watchCount > 0 && now - quietSince >= WATCH_SILENCE_MAX) {
+                ping();
             }
         } else if (probedAt < 0) {
             if (now - quietSince >= pingAfter) {
                 probedAt = now;
                 if (state == State.READY && !isPingOutstanding && outstanding.count < window) {
-                    isPingOutstanding = true;
-                    send(Wire.PING, null, Wire.EMPTY, now + 10 * SECOND);
-                    engine.markDirty(this);
+                    ping();
                 }
             }
         } else if (!isSilent && state == State.READY) {
@@ -346,6 +347,12 @@ final class Connection {
         } else if (now - quietSince >= 10 * SECOND) {
             close(Failure.local("no reply for 10 s"));
         }
+    }
+
+    private void ping() {
+        isPingOutstanding = true;
+        send(Wire.PING, null, Wire.EMPTY, loop.now + 10 * SECOND);
+        engine.markDirty(this);
     }
 
     void close(Failure reason) {

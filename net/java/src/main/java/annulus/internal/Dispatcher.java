@@ -27,6 +27,10 @@ final class Dispatcher {
         return newest == null;
     }
 
+    boolean isRunning(Call<?> call) {
+        return call == newest || call.previous != null;
+    }
+
     void start(Call<?> call) {
         call.next = newest;
         if (newest != null) {
@@ -42,6 +46,8 @@ final class Dispatcher {
     private void begin(Call<?> call) {
         if (call instanceof Gate) {
             succeed(call, null);
+        } else if (call instanceof Alarm) {
+            stopIfCancelled(call);
         } else if (call.delay > 0) {
             loop.schedule(loop.now + call.delay, () -> route(call));
         } else {
@@ -65,6 +71,13 @@ final class Dispatcher {
         if (!call.isBound) {
             if (call.namespace != null && !call.isPinned) {
                 call.binding = call.namespace.binding;
+            }
+            if (call.exactCall != null && !call.binding.isLinearizable()) {
+                refuseMode(call);
+                return;
+            }
+            if (call.hasLocalCondition()) {
+                call.namespace.warnOfCondition(loop.callbacks);
             }
             try {
                 call.token = call.token(engine.topology.hashSeed);
@@ -93,6 +106,21 @@ final class Dispatcher {
                 call.failure = call.namespace.changeOfKind;
             }
             fail(call);
+        });
+    }
+
+    /** Ends a call that requires a linearizable namespace, unless a lookup shows that the handle is outdated. */
+    private void refuseMode(Call<?> call) {
+        call.failure = new Failure(Status.BAD_REQUEST.code(), 0, 0, "`" + call.exactCall + "` requires a linearizable "
+                + "namespace, but `" + call.namespace.name + "` is " + call.namespace.mode()
+                + "; create one with `annulus ns create NAME --mode linearizable`");
+        engine.refresher.afterLookup(null, () -> {
+            if (call.namespace.binding.isLinearizable()) {
+                call.failure = null;
+                route(call);
+            } else {
+                fail(call);
+            }
         });
     }
 
@@ -189,7 +217,11 @@ final class Dispatcher {
 
     private void expire(Call<?> call) {
         boolean isUnanswered = call.lastUnanswered() != null;
-        if (isUnanswered || call.failure == null) {
+        if (call instanceof Alarm) {
+            succeed(call, null);
+        } else if (call instanceof Gate) {
+            call.failure = new Failure(Status.EXPIRED.code(), 0, 0, "timed out behind this client's calls on the key");
+        } else if (isUnanswered || call.failure == null) {
             String detail = isUnanswered ? " without a reply"
                     : " before the request was sent" + engine.cluster.describeConnectFailures();
             call.failure = Failure.local("timed out after " + call.timeout / Loop.MS + " ms" + detail);

@@ -69,6 +69,17 @@ public final class Engine {
         return call.future;
     }
 
+    /** Cancels a call, and frees it without waiting for its deadline. */
+    public void cancel(Call<?> call) {
+        if (!call.future.isDone() && call.future.cancel(false)) {
+            loop.submit(() -> {
+                if (dispatcher.isRunning(call)) {
+                    dispatcher.stopIfCancelled(call);
+                }
+            });
+        }
+    }
+
     /** Starts calls together, so that those for one connection share a BATCH request. */
     public void submitBatch(List<? extends Call<?>> calls) {
         Retries.Batch batch = new Retries.Batch();

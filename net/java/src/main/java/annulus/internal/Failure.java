@@ -48,6 +48,6 @@ record Failure(int code, int retryAfterMs, long detail, String message) {
 
     /** Returns the error of a call that has written nothing. */
     AnnulusException toException() {
-        return isRefusal() ? new RefusedException(status(), describe()) : new NotStartedException(status(), describe());
+        return isRefusal() ? new RefusedException(code, describe()) : new NotStartedException(status(), describe());
     }
 }

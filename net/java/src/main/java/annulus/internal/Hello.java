@@ -17,13 +17,15 @@ public final class Hello {
     public static final int ITEMS = 64;
     public static final int CHANGES = 128;
     public static final int DEADLINE = 256;
+    public static final int ADD = 1024;
+    public static final int WATCH = 2048;
 
     static final int HEDGE = 512;
     static final int ANY_SHARD = -1;
     static final int ALL_LISTS = 15;
 
     private static final int FEATURES = ONCE | MAP | MOMENT | NO_CONTEXT | GROWTH | READS | ITEMS | CHANGES | DEADLINE
-            | HEDGE;
+            | HEDGE | ADD | WATCH;
     private static final long MAGIC = 0x0053554c554e4e41L;
     private static final byte[] NAME = "annulus-java".getBytes(StandardCharsets.UTF_8);
 

@@ -6,6 +6,8 @@ import java.util.Objects;
 
 /** The outstanding requests of a connection. The low bits of an ID are the request's index in the table. */
 final class Outstanding {
+    /** WATCH requests count only here, because they are outside the window. */
+    int watchCount;
     int count;
     long bytes;
     /** The requests other than CHANGES, which a healthy server may hold, and since when there have been any. */
@@ -17,7 +19,7 @@ final class Outstanding {
 
     /** Assigns the request's ID. */
     void add(Request request) {
-        if (2 * count >= table.length) {
+        if (2 * (count + watchCount) >= table.length) {
             List<Request> requests = toList();
             table = new Request[2 * table.length];
             requests.forEach(other -> table[other.id & table.length - 1] = other);
@@ -27,6 +29,10 @@ final class Outstanding {
         } while (lastId == 0 || table[lastId & table.length - 1] != null);
         request.id = lastId;
         table[lastId & table.length - 1] = request;
+        if (request.isWatch()) {
+            watchCount++;
+            return;
+        }
         count++;
         bytes += request.size;
         if (request.opcode != Wire.CHANGES && promptCount++ == 0) {
@@ -41,6 +47,10 @@ final class Outstanding {
 
     void remove(Request request) {
         table[request.id & table.length - 1] = null;
+        if (request.isWatch()) {
+            watchCount--;
+            return;
+        }
         count--;
         bytes -= request.size;
         promptCount -= request.opcode != Wire.CHANGES ? 1 : 0;

@@ -37,6 +37,10 @@ final class Request {
         this.sentAt = sentAt;
     }
 
+    boolean isWatch() {
+        return first != null && first.call.isWatch();
+    }
+
     /** Adds a slice, and returns the reply if it is complete. Memory grows only as bytes arrive. */
     Reader addSlice(Reader slice) {
         int claimed = slice.u31();
@@ -86,7 +90,7 @@ final class Request {
         if (status >= 64) {
             return Failure.decode(status, body);
         }
-        boolean isKnown = status == Wire.OK || status == Wire.NOT_FOUND && call.opcode == Wire.GET
+        boolean isKnown = status == Wire.OK || status == Wire.NOT_FOUND && (call.opcode == Wire.GET || call.isWatch())
                 || status == Wire.CONDITION_FALSE && call.isWrite();
         return isKnown ? call.decode(status, body)
                 : new Failure(status, 0, 0, "the request was executed, but this driver does not know the result");

@@ -318,9 +318,9 @@ final class Retries {
         }
         double jitter = call.batch == null ? ThreadLocalRandom.current().nextDouble() : call.batch.jitter;
         long pause = required + (long) (jitter * Math.min(500 * MS, 5 * MS << Math.min(call.retries, 7)));
-        if (call.opcode == Wire.CHANGES) {
-            // A feed repeats its request for a long time, and should keep visiting all nodes (rule 43).
-            pause = Math.max(required, 100 * MS);
+        if (call.opcode == Wire.CHANGES || call.isPartOfWatch) {
+            // A feed or watch repeats its request for a long time, and should keep visiting all nodes (rule 43).
+            pause = call.isPartOfWatch ? call.watchPause() : Math.max(required, 100 * MS);
             call.tried = engine.router.hasUntriedNode(call) ? call.tried : null;
         }
         call.retries++;
@@ -340,7 +340,7 @@ final class Retries {
             return true;
         }
         Batch batch = call.batch;
-        if (call.opcode == Wire.CHANGES || call.opcode == Wire.HELLO
+        if (call.opcode == Wire.CHANGES || call.opcode == Wire.HELLO || call.isPartOfWatch
                 || batch != null && call.retries < batch.roundsPaid) {
             return true;
         }

@@ -15,7 +15,10 @@ import annulus.Feed;
 import annulus.FeedOptions;
 import annulus.FeedPage;
 import annulus.Key;
+import annulus.KeyLock;
+import annulus.KeyWatch;
 import annulus.Level;
+import annulus.LockOptions;
 import annulus.MayBeAppliedException;
 import annulus.Namespace;
 import annulus.NotStartedException;
@@ -26,6 +29,7 @@ import annulus.Version;
 import annulus.WriteOptions;
 import annulus.WriteResult;
 import java.nio.ByteBuffer;
+import java.nio.charset.StandardCharsets;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.ArrayList;
@@ -35,6 +39,7 @@ import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
 import java.util.function.BiFunction;
 import java.util.function.Function;
@@ -50,8 +55,11 @@ final class Command {
             "delete 1 ns timeout", "sleep 1", "read 1 ns timeout level", "write 2 ns timeout level if context ttl",
             "remove 1 ns timeout level if context", "append 2 ns timeout", "get-many 1 ns timeout",
             "put-many 2 ns timeout", "pipeline 2 ns timeout", "range 1 ns timeout from to prefix reverse limit",
-            "delete-range 1 ns timeout from to prefix", "scan 0 ns", "feed 0 ns since prefix", "login 1", "load 3 ns")
+            "delete-range 1 ns timeout from to prefix", "scan 0 ns", "feed 0 ns since prefix", "login 1", "load 3 ns",
+            "mode 0 ns", "add 2 ns timeout ttl", "watch 2 ns", "lock 1 ns ttl wait owner", "held 1 ns", "unlock 1 ns")
             .map(line -> List.of(line.split(" "))).collect(Collectors.toMap(words -> words.get(0), words -> words));
+    /** By namespace and key. */
+    private static final Map<String, KeyLock> LOCKS = new ConcurrentHashMap<>();
 
     private final Client client;
     private final Map<String, Namespace> namespaces;
@@ -97,6 +105,15 @@ final class Command {
             case "delete-range" -> "ok " + namespace().deleteRange(range());
             case "scan" -> entries(namespace().scan(), Words::encode);
             case "feed" -> feed();
+            case "mode" -> "ok " + namespace().mode();
+            case "add" -> "ok " + namespace().add(key(), Long.parseLong(words.get(2)), writeOptions());
+            case "watch" -> watch();
+            case "lock" -> lock();
+            case "held" -> keptLock().filter(KeyLock::isHeld).isPresent() ? "ok yes" : "ok no";
+            case "unlock" -> {
+                keptLock().ifPresent(KeyLock::close);
+                yield "ok";
+            }
             case "login" -> {
                 client.login(words.get(1));
                 yield "ok";
@@ -159,8 +176,7 @@ final class Command {
     private String getMany() {
         Batch batch = new Batch();
         Stream.of(words.get(1).split(",")).forEach(key -> batch.read(decodeKey(key)));
-        return list("ok", namespace().execute(batch).stream().map(outcome -> orError(
-                () -> outcome.entry().value().map(value -> "value," + encode(value.bytes())).orElse("absent"))));
+        return list("ok", namespace().execute(batch).stream().map(outcome -> orError(() -> state(outcome.entry()))));
     }
 
     private String putMany() {
@@ -192,6 +208,33 @@ final class Command {
         }
         return list("ok " + cursor.orElseThrow(), changes.stream().map(change -> encode(change.key()) + ","
                 + change.version() + change.value().map(value -> "," + encode(value.bytes())).orElse("")));
+    }
+
+    private String watch() {
+        try (KeyWatch watch = namespace().watch(key())) {
+            return list("ok", IntStream.range(0, Integer.parseInt(words.get(2))).mapToObj(i -> state(watch.next())));
+        }
+    }
+
+    private String lock() {
+        LockOptions how = apply("ttl", new LockOptions(), (it, ms) -> it.ttl(Duration.ofMillis(Long.parseLong(ms))));
+        how = apply("wait", how, (it, ms) -> it.maxWait(Duration.ofMillis(Long.parseLong(ms))));
+        how = apply("owner", how, (it, text) -> it.owner(new String(decode(text), StandardCharsets.UTF_8)));
+        KeyLock lock = namespace().lock(key(), how);
+        LOCKS.put(lockName(), lock);
+        return "ok " + lock.token();
+    }
+
+    private Optional<KeyLock> keptLock() {
+        return Optional.ofNullable(LOCKS.get(lockName()));
+    }
+
+    private String lockName() {
+        return namespace().name() + " " + words.get(1);
+    }
+
+    private static String state(Entry entry) {
+        return entry.value().map(value -> "value," + encode(value.bytes())).orElse("absent");
     }
 
     private static String entries(Pages pages, Function<Key, String> name) {

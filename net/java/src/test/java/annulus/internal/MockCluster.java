@@ -72,6 +72,11 @@ public final class MockCluster {
             id = link.in.id;
             opcode = link.in.opcode;
             body.skip(opcode == Wire.BATCH ? 8 : 0);
+            if (opcode == Wire.CHANGES) {
+                // A WATCH has the reply of a GET.
+                body.skip(body.remaining());
+                entries.add(new Fields(Wire.GET, 0, 0, 0));
+            }
             while (opcode != Wire.SCAN && body.remaining() > 0) {
                 body.skip(7);
                 int verb = body.u8();
@@ -109,6 +114,10 @@ public final class MockCluster {
                 batch.putInt(i).putInt(body.length).putInt(status | verb << 16).put(body);
             }
             link.reply(id, opcode, status, opcode == Wire.BATCH ? written(batch) : body);
+        }
+
+        public void answerAbsent() {
+            link.reply(id, opcode, Wire.NOT_FOUND, new byte[16]);
         }
 
         public void fail(int status, int retryAfterMs, long detail) {
@@ -165,8 +174,9 @@ public final class MockCluster {
         int replicas = Math.min(settings.replicas, addresses.size());
         ByteBuffer body = Wire.buffer(1024).put(Vectors.body("hello-reply"), 0, 96).putShort(10, (short) 3)
                 .putInt(12, settings.shards).putInt(16, shard).putInt(20, node)
-                .putLong(24, Hello.ONCE | Hello.ITEMS | (settings.hasHedging ? Hello.HEDGE : 0)).putLong(56, 1)
-                .putLong(64, wallUs).putInt(2).putShort((short) addresses.size()).putShort((short) 4);
+                .putLong(24, Hello.ONCE | Hello.ITEMS | Hello.ADD | Hello.WATCH
+                        | (settings.hasHedging ? Hello.HEDGE : 0))
+                .putLong(56, 1).putLong(64, wallUs).putInt(2).putShort((short) addresses.size()).putShort((short) 4);
         for (int run = 0; run < 2; run++) {
             body.putInt(run == 0 ? 1 : 7).putInt(replicas);
             for (int i = 0; i < replicas; i++) {

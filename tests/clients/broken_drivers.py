@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Proves the kit's scenarios for TLS, batches, items, the feed and idempotency keys with a broken Go driver.
+"""Proves the kit's scenarios for TLS, batches, items, the feed, locks and idempotency keys with a broken Go driver.
 
 Usage: broken_drivers.py ANNULUS_PROGRAM
 
@@ -90,6 +90,13 @@ DEFECTS = [
         "TEXT; if BROKEN { r.once.Client = 1 }",
     ),
     Defect("unknown outcomes", "rule 30, distrust", "retry.go", "wire.Repeated) != 0", "TEXT || BROKEN"),
+    Defect("modes", "rule 52, refuse", "mode.go", 'r.exactCall == ""', "TEXT || BROKEN"),
+    Defect("concurrent updates", "rule 35,", "turns.go", "if isTaken", "TEXT && !BROKEN"),
+    Defect("increments", "rules 26 and 53,", "retry.go", "case status.Unknown():", "TEXT if BROKEN { return next }"),
+    Defect("watches", "rule 54, deliver", "watch.go", "!w.hasRead", "TEXT || BROKEN"),
+    Defect("locks", "rule 56, do not write", "lock.go", "|| l.owns(entry)", "TEXT || BROKEN"),
+    Defect("locks", "rule 57, do not delete", "lock.go", "&& !l.owns(entry)", "TEXT && !BROKEN"),
+    Defect("leases", "rules 55 and 58,", "lock.go", ">= l.renewedAt+l.lease", "TEXT && !BROKEN"),
 ]
 
 

@@ -351,6 +351,7 @@ impl Cluster {
         let mut execute = |entry| refuse(entry).map_or_else(|| store.execute(entry), Answer::from);
         match request.opcode {
             Opcode::Get | Opcode::Put | Opcode::Delete => execute(&request.entries[0]),
+            Opcode::Changes if request.watch().is_some() => execute(&request.entries[0]),
             Opcode::Batch => {
                 let answers: Vec<_> = (0..)
                     .zip(&request.entries)

@@ -4,6 +4,7 @@
 
 mod batches;
 mod connections;
+mod coordination;
 mod deadlines;
 mod feed;
 mod frames;
@@ -108,6 +109,19 @@ pub(crate) const GROUPS: &[Group] = &[
         ],
     },
     Group { setup: Setup::CaFile, scenarios: &[full("a CA file", security::ca_file)] },
+    Group {
+        setup: Setup::Coordination,
+        scenarios: &[
+            full("modes", coordination::modes),
+            full("concurrent updates", coordination::turns),
+            full("increments", coordination::increments),
+            full("watches", coordination::watches),
+            full("locks", coordination::locks),
+            full("renewals", coordination::renewals),
+            full("leases", coordination::leases),
+            full("an older server", coordination::older_server),
+        ],
+    },
     Group {
         setup: Setup::Hedging,
         scenarios: &[

@@ -9,7 +9,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use annulus_wire::hello::FEATURE_HEDGE;
+use annulus_wire::hello::{FEATURE_ADD, FEATURE_HEDGE, FEATURE_WATCH};
 use annulus_wire::login::Login;
 use tempfile::NamedTempFile;
 
@@ -45,6 +45,8 @@ pub(crate) enum Setup {
     Fingerprint,
     /// A single node, with a CA file and a login whose fingerprint is wrong.
     CaFile,
+    /// A single node that offers ADD and WATCH.
+    Coordination,
     /// Two nodes that offer HEDGE.
     Hedging,
     /// The same, and the client repeats `lww` writes.
@@ -167,6 +169,7 @@ impl<'a> Session<'a> {
         let welcome = match setup {
             Setup::FourNodes => topology::four_nodes(),
             Setup::Hedging | Setup::RepeatWrites => topology::hedging_pair(),
+            Setup::Coordination => topology::coordinating_node(),
             _ => topology::single_node(),
         };
         let mut cluster = Cluster::start(welcome, deliver).map_err(kit_error)?;
@@ -176,7 +179,11 @@ impl<'a> Session<'a> {
             Setup::FourNodes if options.commands == Commands::All => {
                 address = format!("{},{address}", cluster.listen(None).map_err(kit_error)?);
             }
-            Setup::SingleNode | Setup::FourNodes | Setup::Hedging | Setup::RepeatWrites => {}
+            Setup::SingleNode
+            | Setup::FourNodes
+            | Setup::Hedging
+            | Setup::RepeatWrites
+            | Setup::Coordination => {}
             Setup::Fingerprint => {
                 // As after a rotation of the cluster's key: the known authority vouches for a newer one.
                 let (known, newer) = (Authority::new("known")?, Authority::new("newer")?);
@@ -219,9 +226,11 @@ impl<'a> Session<'a> {
                 Setup::FourNodes if options.commands == Commands::All => {
                     "rules 1 and 4, try the next given address (the first one is dead on purpose)"
                 }
-                Setup::SingleNode | Setup::FourNodes | Setup::Hedging | Setup::RepeatWrites => {
-                    "rules 1 and 4, connect to a given address"
-                }
+                Setup::SingleNode
+                | Setup::FourNodes
+                | Setup::Hedging
+                | Setup::RepeatWrites
+                | Setup::Coordination => "rules 1 and 4, connect to a given address",
                 Setup::Fingerprint => "rules 1 and 2, log in with a fingerprint",
                 Setup::CaFile => "rule 2, prefer a CA file to a fingerprint",
             },
@@ -271,9 +280,15 @@ impl<'a> Session<'a> {
     /// Runs a scenario with an empty store and a full retry budget.
     pub(crate) fn play(&mut self, script: fn(&mut Session<'_>) -> Checked) -> Checked {
         let Cluster { welcome, links, .. } = &self.cluster;
-        if welcome.features & FEATURE_HEDGE != 0 && !links.iter().any(|it| it.has(FEATURE_HEDGE)) {
-            self.exemption = Some("the driver does not request HEDGE");
-            return Ok(());
+        for (feature, exemption) in [
+            (FEATURE_HEDGE, "the driver does not request HEDGE"),
+            (FEATURE_ADD, "the driver does not request ADD"),
+            (FEATURE_WATCH, "the driver does not request WATCH"),
+        ] {
+            if welcome.features & feature != 0 && !links.iter().any(|it| it.has(feature)) {
+                self.exemption = Some(exemption);
+                return Ok(());
+            }
         }
         self.prepare().and_then(|()| script(self)).map_err(|it| self.explain(it))
     }

@@ -89,10 +89,12 @@ fn driver_without_a_defect_passes_those_scenarios() {
 }
 
 #[test]
-fn hedging_scenario_does_not_apply_without_the_feature() {
-    let (options, mut log) = (options(&[FLAWED_DRIVER], Some("hedged reads")), String::new());
-    assert_eq!(run(&options, &AtomicBool::new(false), &mut |it| log += &it.log).unwrap(), 0);
-    assert!(log.contains("not applicable"), "{log}");
+fn scenario_does_not_apply_without_its_optional_feature() {
+    for scenario in ["hedged reads", "locks"] {
+        let (options, mut log) = (options(&[FLAWED_DRIVER], Some(scenario)), String::new());
+        assert_eq!(run(&options, &AtomicBool::new(false), &mut |it| log += &it.log).unwrap(), 0);
+        assert!(log.contains("not applicable"), "{log}");
+    }
 }
 
 #[test]
@@ -176,7 +178,8 @@ fn stopped_kit_kills_and_reaps_its_program() {
 fn scenarios_are_all_documented() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/conformance.md");
     let page = fs::read_to_string(path).unwrap();
-    let rows = page.split("## Scenarios").nth(1).unwrap().lines().filter(|it| it.starts_with('|'));
-    let names: Vec<&str> = rows.skip(2).map(|row| row.split('|').nth(1).unwrap().trim()).collect();
+    let section = page.split("## Scenarios").nth(1).unwrap();
+    let list = section.split("\n\n").find(|it| it.starts_with("- ")).unwrap();
+    let names: Vec<&str> = list.split('`').skip(1).step_by(2).collect();
     assert_eq!(names, scenario_names());
 }

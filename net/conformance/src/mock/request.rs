@@ -8,9 +8,10 @@ use annulus_wire::changes::ChangesRequest;
 use annulus_wire::fields::TimestampBounds;
 use annulus_wire::frame::flag;
 use annulus_wire::hello::{
-    FEATURE_CHANGES, FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_ITEMS, FEATURE_MOMENT,
-    FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS, Hello,
+    FEATURE_ADD, FEATURE_CHANGES, FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_ITEMS, FEATURE_MOMENT,
+    FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS, FEATURE_WATCH, Hello,
 };
+use annulus_wire::internal::Watch;
 use annulus_wire::request::Refusal;
 use annulus_wire::scan::{READS, Scan};
 use annulus_wire::{
@@ -41,7 +42,7 @@ pub(crate) struct Request {
     pub(crate) arrived: Instant,
     /// The time until its deadline on arrival. Zero if it has no deadline, or if that has passed.
     pub(crate) remaining: Duration,
-    /// The operations of a batch, or the single GET, PUT or DELETE.
+    /// The operations of a batch, or the single GET, PUT or DELETE. A WATCH counts as a GET.
     pub(crate) entries: Vec<Entry>,
 }
 
@@ -150,13 +151,19 @@ impl Request {
         (self.opcode == Opcode::Changes).then(|| ChangesRequest::decode(&self.body).ok())?
     }
 
+    pub(crate) fn watch(&self) -> Option<Watch<'_>> {
+        (self.opcode == Opcode::Changes).then(|| Watch::decode(&self.body, HASH_SEED).ok())?
+    }
+
     /// The features that it uses.
     pub(crate) fn features(&self) -> u64 {
         let has = |test: fn(&Entry) -> bool| self.entries.iter().any(test);
         let scan = self.scan();
         let uses = [
             (FEATURE_DEADLINE, self.is_absolute()),
-            (FEATURE_CHANGES, self.opcode == Opcode::Changes),
+            (FEATURE_CHANGES, self.changes().is_some()),
+            (FEATURE_WATCH, self.watch().is_some()),
+            (FEATURE_ADD, has(|it| it.flags.has(OperationFlags::ADD))),
             (FEATURE_ONCE, has(|it| it.once.is_some())),
             (FEATURE_HEDGE, has(|it| it.flags.0 & OperationFlags::HEDGING.0 != 0)),
             (FEATURE_MOMENT, has(|it| matches!(it.ttl, Ttl::At(_)))),
@@ -178,6 +185,9 @@ fn decode_entries(opcode: u8, body: &[u8]) -> Result<Vec<Entry>, Refusal> {
             return Err(Refusal::new(Status::TOO_BIG, "batch"));
         }
         Decoded::Batch(batch) => batch.iter().map(Entry::from).collect(),
+        Decoded::Changes(body) if Watch::is_watch(body) => {
+            vec![Operation::Get(Watch::decode(body, HASH_SEED)?.get()).into()]
+        }
         Decoded::Changes(body) => ChangesRequest::decode(body).map(|_| Vec::new())?,
         _ => Vec::new(),
     })
@@ -189,7 +199,7 @@ fn name(opcode: Opcode) -> String {
 
 impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&name(self.opcode))?;
+        f.write_str(&self.watch().map_or_else(|| name(self.opcode), |_| "WATCH".to_owned()))?;
         if !self.entries.is_empty() {
             let keys: Vec<String> = self.entries.iter().map(|entry| encode(&entry.key)).collect();
             write!(f, " {}", quoted(&keys.join(",")))?;

@@ -41,7 +41,11 @@ impl Answer {
 
     /// The answer to a write: `OK` or `CONDITION_FALSE`.
     pub(crate) fn written(status: Status, version: Version) -> Answer {
-        let (context, mut body) = (&context(version.timestamp), Vec::new());
+        Answer::with_context(status, version, &context(version.timestamp))
+    }
+
+    fn with_context(status: Status, version: Version, context: &[u8]) -> Answer {
+        let mut body = Vec::new();
         let info = WriteInfo { version, acks: 1, primary: 1, context, ..WriteInfo::default() };
         response::encode_write(&mut body, &info);
         Answer { status, body }
@@ -196,6 +200,9 @@ impl Store {
             let record = self.records[&entry.namespace].get(&(entry.token, entry.key.clone()));
             return record.unwrap_or(&Record::default()).read(wanted);
         }
+        if entry.flags.has(OperationFlags::ADD) {
+            return self.add(entry).unwrap_or_else(Answer::from);
+        }
         let once = entry.once.filter(|_| mode == Mode::Linearizable);
         let Some(once) = once.map(|once| (entry.key.clone(), once)) else {
             return self.write(entry, mode);
@@ -203,6 +210,19 @@ impl Store {
         let answer = self.applied.get(&once).cloned().unwrap_or_else(|| self.write(entry, mode));
         self.applied.insert(once, answer.clone());
         answer
+    }
+
+    fn add(&mut self, entry: &Entry) -> Result<Answer, Status> {
+        let delta = i64::from_le_bytes(*entry.value.first_chunk().ok_or(Status::BAD_REQUEST)?);
+        let old: i64 = match self.record(entry.namespace, &entry.key).siblings.first() {
+            Some(live) => {
+                String::from_utf8_lossy(&live.value).parse().or(Err(Status::NOT_INTEGER))?
+            }
+            None => 0,
+        };
+        let sum = old.checked_add(delta).ok_or(Status::OVERFLOW)?;
+        let version = self.set(entry.namespace, &entry.key, Some(sum.to_string().as_bytes()));
+        Ok(Answer::with_context(Status::OK, version, &sum.to_le_bytes()))
     }
 
     fn write(&mut self, entry: &Entry, mode: Mode) -> Answer {

@@ -3,9 +3,9 @@
 use annulus_model::{OriginId, crc};
 use annulus_wire::DecodeContext;
 use annulus_wire::hello::{
-    FEATURE_CHANGES, FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_HEDGE, FEATURE_ITEMS, FEATURE_MAP,
-    FEATURE_MOMENT, FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS, GrowthLimits, Limits, Node,
-    NodeLocation, Replica, Run, VERSION, Welcome,
+    FEATURE_ADD, FEATURE_CHANGES, FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_HEDGE, FEATURE_ITEMS,
+    FEATURE_MAP, FEATURE_MOMENT, FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS, FEATURE_WATCH,
+    GrowthLimits, Limits, Node, NodeLocation, Replica, Run, VERSION, Welcome,
 };
 
 /// The top bits of these two are set, which exposes signed arithmetic.
@@ -59,6 +59,11 @@ pub(crate) fn hedging_pair() -> Welcome {
     let mut pair = welcome(&[LOCAL_DC; 2], 1, vec![Run { length: 1 << PARTITION_BITS, replicas }]);
     pair.features |= FEATURE_HEDGE;
     pair
+}
+
+pub(crate) fn coordinating_node() -> Welcome {
+    let node = single_node();
+    Welcome { features: node.features | FEATURE_ADD | FEATURE_WATCH, ..node }
 }
 
 pub(crate) fn all_partitions_on(node: u32) -> Vec<Run> {

@@ -17,9 +17,9 @@ use std::task::{Poll, Wake, Waker};
 use std::time::Duration;
 
 use annulus_client::{
-    BatchAnswer, BatchOperation, BlockingClient, BlockingNamespace, ChangesOptions, Class,
-    Condition, Context, Error, Kind, OperationFlags, RangeOptions, Read, ReadOptions, ScanOptions,
-    Tls, Version, WriteOptions, Written, parse_url, split_item_key,
+    BatchAnswer, BatchOperation, BlockingClient, BlockingLock, BlockingNamespace, ChangesOptions,
+    Class, Condition, Context, Error, Kind, LockOptions, OperationFlags, RangeOptions, Read,
+    ReadOptions, ScanOptions, Tls, Version, WriteOptions, Written, parse_url, split_item_key,
 };
 
 /// The driver counts expiry times from 2024-01-01.
@@ -47,6 +47,8 @@ impl From<Error> for Failure {
 struct Program {
     client: BlockingClient,
     namespaces: Mutex<BTreeMap<String, BlockingNamespace>>,
+    /// The latest lock of each namespace and key.
+    locks: Mutex<BTreeMap<String, Arc<BlockingLock>>>,
 }
 
 /// The namespace and the options of one command.
@@ -65,7 +67,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let client = BlockingClient::connect_with(options, access)?;
     client.set_repeat_writes(std::env::var("ANNULUS_REPEAT_WRITES").is_ok_and(|it| it == "1"));
-    let program = &Program { client, namespaces: Mutex::default() };
+    let program = &Program { client, namespaces: Mutex::default(), locks: Mutex::default() };
     std::thread::scope(|scope| {
         for line in std::io::stdin().lock().lines() {
             let line = line?;
@@ -106,7 +108,11 @@ impl Program {
             ("remove", _) => (1, "ns timeout level if context"),
             ("range", _) => (1, "ns timeout from to prefix reverse limit"),
             ("delete-range", _) => (1, "ns timeout from to prefix"),
-            ("scan", _) => (0, "ns"),
+            ("add", _) => (2, "ns timeout ttl"),
+            ("watch", _) => (2, "ns"),
+            ("lock", _) => (1, "ns ttl wait owner"),
+            ("held" | "unlock", _) => (1, "ns"),
+            ("scan" | "mode", _) => (0, "ns"),
             ("feed", _) => (0, "ns since prefix"),
             ("load", _) => (3, "ns"),
             _ => return Err(UNSUPPORTED),
@@ -116,7 +122,28 @@ impl Program {
         let options = options.iter().map(|option| option.split_once('=').filter(is_known));
         let options: BTreeMap<_, _> = options.collect::<Option<_>>().ok_or(UNSUPPORTED)?;
         let namespace = self.namespace(options.get("ns").unwrap_or(&"default"))?;
-        Command { namespace, options }.execute(name, arguments)
+        let command = Command { namespace, options };
+        match (name, arguments) {
+            ("lock" | "held" | "unlock", [key]) => self.use_lock(name, &command, key),
+            _ => command.execute(name, arguments),
+        }
+    }
+
+    fn use_lock(&self, name: &str, command: &Command<'_>, key: &str) -> Outcome {
+        let locks = || self.locks.lock().expect("no command has panicked");
+        let id = format!("{} {key}", command.namespace.asynchronous().name());
+        let latest = locks().get(&id).cloned();
+        Ok(match name {
+            "lock" => {
+                let lock =
+                    Arc::new(command.namespace.lock(&command.key(key)?, &command.lock_options()?)?);
+                let _replaced = locks().insert(id, Arc::clone(&lock));
+                ok([lock.token().to_string()])
+            }
+            "held" if latest.as_ref().is_some_and(|it| it.is_held()) => "ok yes".to_owned(),
+            "held" => "ok no".to_owned(),
+            _ => latest.map_or(Ok(()), |it| it.release()).map(|()| ok([]))?,
+        })
     }
 
     fn namespace(&self, name: &str) -> Outcome<BlockingNamespace> {
@@ -151,6 +178,14 @@ impl Command<'_> {
                     Ok::<_, Error>(Some([value.unwrap_or_default(), &suffix].concat()))
                 })?;
                 format!("value {}", encode(&value.unwrap_or_default()))
+            }
+            ("mode", []) => ok([namespace.asynchronous().mode_name().to_owned()]),
+            ("add", [key, delta]) => {
+                ok([namespace.add_with(&self.key(key)?, parse(delta)?, &write)?.to_string()])
+            }
+            ("watch", [key, count]) => {
+                let states = namespace.watch(&self.key(key)?).take(parse(count)?);
+                ok(states.map(|state| value_text(state?, ',')).collect::<Result<Vec<_>, _>>()?)
             }
             ("get-many", [keys]) => self.batch(keys.split(',').map(|key| {
                 Ok(BatchOperation::Get { key: self.key(key)?, options: plain_read.clone() })
@@ -266,6 +301,14 @@ impl Command<'_> {
             timeout: self.millis("timeout")?,
             ..WriteOptions::default()
         })
+    }
+
+    fn lock_options(&self) -> Outcome<LockOptions> {
+        let owner = self.option("owner", decode)?.unwrap_or_default();
+        let mut options = LockOptions::default().with_owner(String::from_utf8_lossy(&owner));
+        options.ttl = self.millis("ttl")?.unwrap_or(options.ttl);
+        options.wait = self.millis("wait")?;
+        Ok(options)
     }
 
     fn range_options(&self) -> Outcome<RangeOptions> {

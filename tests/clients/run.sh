@@ -11,7 +11,7 @@ PROGRAM is the `annulus` of `cargo test --workspace --no-run`. All suites run by
   go       the Go driver's lints and tests, and the conformance kit
   java     the same for the Java driver
   rust     the first example of docs/using/rust.md
-  faults   the conformance kit with broken drivers, and all four drivers while nodes fail
+  faults   the conformance kit with broken drivers, and all four drivers and their locks while nodes fail
   redis    Redis clients and tools, and a comparison with Redis
   bucket   backups in an S3 bucket
   pages    the Python and JavaScript examples of the manual
@@ -115,9 +115,10 @@ suite_faults() {
         [ -x "$work/drivers/driver-$language" ] || check_driver "$language" --build
     done
     "$here/broken_drivers.py" "$annulus"
-    timeout --kill-after=10 900 "$built/driver_faults" --seed 1 --history history "$annulus" "$built/examples/driver" \
-        "python $root/net/python/tests/driver.py" "$work/drivers/driver-go" "$work/drivers/driver-java"
+    local drivers=("$built/examples/driver" "python $root/net/python/tests/driver.py" "$work"/drivers/driver-{go,java})
+    timeout --kill-after=10 900 "$built/driver_faults" --seed 1 --history history "$annulus" "${drivers[@]}"
     "$root/tests/porcupine/check.sh" history
+    timeout --kill-after=10 900 "$here/lock_contest.py" "$annulus" "${drivers[@]}"
 }
 
 suite_redis() {

@@ -31,6 +31,12 @@ COMMANDS = {
     "feed": (0, "ns since prefix"),
     "login": (1, ""),
     "load": (3, "ns"),
+    "mode": (0, "ns"),
+    "add": (2, "ns timeout ttl"),
+    "watch": (2, "ns"),
+    "lock": (1, "ns ttl wait owner"),
+    "held": (1, "ns"),
+    "unlock": (1, "ns"),
 }
 # The package raises ValueError for arguments that it refuses itself.
 ERRORS = (annulus.Error, ValueError)
@@ -63,7 +69,7 @@ def keywords(command: str, options: dict[str, str]) -> dict[str, Any]:
     """The keyword arguments for the options of a command."""
     found: dict[str, Any] = {}
     for name, text in options.items():
-        if name in ("timeout", "ttl"):
+        if name in ("timeout", "ttl", "wait"):
             found[name] = int(text) / 1000
         elif name == "level":
             found["r" if command == "read" else "w"] = text
@@ -75,6 +81,8 @@ def keywords(command: str, options: dict[str, str]) -> dict[str, Any]:
             found[{"from": "start", "to": "stop"}.get(name, name)] = decode(text)
         elif name in ("reverse", "limit"):
             found[name] = int(text)
+        elif name == "owner":
+            found[name] = decode(text).decode()
         elif name == "since":
             found[name] = text
     return found
@@ -149,6 +157,11 @@ async def on_key(space: annulus.AsyncNamespace, command: str, words: list[str], 
         read = await space.read(key, **options)
         siblings = (f"{encode(it.value)},{it.version},{round((it.expires or 0) * 1000)}" for it in read.values)
         return ok([encode(read.context), *siblings])
+    if command == "add":
+        return ok([await space.add(key, int(words[1]), **options)])
+    if command == "watch":
+        states = space.watch(key)
+        return ok([value_text((await states.__anext__()).value, ",") for _ in range(int(words[1]))])
     if command == "append":
         return value_text(await space.update(key, lambda value: (value or b"") + decode(words[1]), **options))
     if command == "pipeline":
@@ -165,6 +178,18 @@ class Program:
     def __init__(self, client: annulus.AsyncClient) -> None:
         self.client = client
         self.namespaces: dict[str, annulus.AsyncNamespace] = {}
+        self.locks: dict[tuple[str, str], annulus.AsyncLock] = {}
+
+    async def use_lock(self, space: annulus.AsyncNamespace, command: str, key: str, options: dict[str, Any]) -> str:
+        if command == "lock":
+            lock = self.locks[space.name, key] = await space.lock(decode_key(key), **options)
+            return ok([lock.token])
+        latest = self.locks.get((space.name, key))
+        if command == "held":
+            return ok(["yes" if latest and latest.held else "no"])
+        if latest:
+            await latest.release()
+        return ok()
 
     async def answer(self, tag: list[str], words: list[str]) -> None:
         try:
@@ -188,6 +213,10 @@ class Program:
         if name not in self.namespaces:
             self.namespaces[name] = await self.client.namespace(name)
         space, options = self.namespaces[name], keywords(command, given)
+        if command == "mode":
+            return ok([space.mode])
+        if command in ("lock", "held", "unlock"):
+            return await self.use_lock(space, command, words[0], options)
         if command == "get-many":
             return await get_many(space, list(map(decode_key, words[0].split(","))), options)
         if command == "put-many":

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use annulus_engine::model::{NamespaceId, Token, TokenRange};
 use annulus_net::wire::hello::Hello;
+use annulus_net::wire::internal::Watch;
 use annulus_net::wire::request::{Admin, Outgoing};
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::{
@@ -44,6 +45,10 @@ fn good_bodies() -> Vec<(&'static str, u8, Vec<u8>)> {
     let batch = [get, put, delete];
     let range = TokenRange::FULL;
     let scan = Scan { namespace, count_max: 3, bytes_max: 0, flags: 1, range, after: b"a" };
+    let watch =
+        Watch { token, namespace, key, flags: options.flags, version: None, wait_ms: 9 }.to_vec();
+    let options = WriteOptions { flags: OperationFlags::ADD, ..options };
+    let add = Put { token, namespace, key, value: (&[1; 8]).into(), ttl: Ttl::Millis(9), options };
     let requests = [
         ("hello", Outgoing::Hello(Hello { name: "seed", ..Hello::default() })),
         ("ping", Outgoing::Ping(b"ping")),
@@ -54,6 +59,8 @@ fn good_bodies() -> Vec<(&'static str, u8, Vec<u8>)> {
         ("scan", Outgoing::Scan(scan)),
         ("stats", Outgoing::Stats),
         ("admin", Outgoing::Admin(Admin { command: "ns.list", json: "{}" })),
+        ("add", Outgoing::Operation(Operation::Put(add))),
+        ("watch", Outgoing::Changes(&watch)),
     ];
     let body = |request: &Outgoing<'_>| {
         let mut body = Vec::new();

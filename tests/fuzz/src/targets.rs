@@ -18,8 +18,10 @@ use annulus_net::redis::table::{self, Class};
 use annulus_net::server_connection::{
     ConnectionOptions, MemoryBudget, ServerConnection, ServerInfo,
 };
+use annulus_net::wire::OperationFlags;
 use annulus_net::wire::boots::BootInfo;
 use annulus_net::wire::hello::{Hello, Limits, Mode, NamespaceInfo, Welcome, want};
+use annulus_net::wire::internal::Watch;
 use annulus_net::wire::peer::{PEER_VERSIONS, PeerHello, PeerWelcome};
 use annulus_net::wire::request::{DecodeContext, Outgoing, Request};
 use annulus_net::wire::response::{
@@ -101,10 +103,14 @@ pub(crate) fn server(data: &[u8]) {
             &info,
             &mut out,
             &mut |replies, arrival, request| {
-                let ticket = arrival.ticket;
+                let mut ticket = arrival.ticket;
                 match request {
                     Request::Get(get) if get.key == b"hold" => held.push(ticket),
                     Request::Get(_) => replies.read(ticket, &ReadInfo::default(), &[]),
+                    Request::Put(put) if put.options.flags.has(OperationFlags::ADD) => {
+                        let context = &put.delta().expect("an ADD has a delta").to_le_bytes();
+                        replies.written(ticket, &WriteInfo { context, ..WriteInfo::default() });
+                    }
                     Request::Put(_) | Request::Delete(_) => {
                         replies.written(ticket, &WriteInfo::default());
                     }
@@ -120,6 +126,13 @@ pub(crate) fn server(data: &[u8]) {
                         replies.batch(ticket, results);
                     }
                     Request::Scan(scan) => replies.page(ticket, Page::new(&scan, 1, 1), None),
+                    Request::Changes(body) if Watch::is_watch(body) => {
+                        if let Ok(watch) = Watch::decode(body, 7) {
+                            assert_eq!(watch.to_vec(), body, "a request has one encoding");
+                        }
+                        replies.leave_window(&mut ticket);
+                        replies.read(ticket, &ReadInfo::default(), &[]);
+                    }
                     Request::Changes(body) => {
                         if let Ok(request) =
                             annulus_net::wire::changes::ChangesRequest::decode(body)
@@ -308,7 +321,8 @@ pub(crate) fn bodies(data: &[u8]) {
     let _ = PeerWelcome::decode(data);
     let _ = Welcome::decode(data);
     let _ = ReadReply::decode(data);
-    let _ = response::decode_write(data);
+    let _ = response::decode_write(data).and_then(|info| info.sum());
+    let _ = Watch::decode(data, 7);
     let _ = response::decode_failure(Status::BUSY, data);
     let _ = response::decode_batch(data, &mut |_| Ok(()));
     let _ = PageRef::decode(data, NamespaceId(1));

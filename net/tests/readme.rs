@@ -28,6 +28,7 @@ use annulus_net::wire::hello::{
     FEATURE_GROWTH, Hello, Limits, Mode, NamespaceInfo, Node, NodeLocation, Replica, Run, VERSION,
     Welcome,
 };
+use annulus_net::wire::internal::Watch;
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
 use annulus_net::wire::range::Selection;
 use annulus_net::wire::request::{Admin, Outgoing};
@@ -40,9 +41,10 @@ use annulus_net::wire::{
 };
 
 const CLIENT_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/protocol.md");
+const ERRORS_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/errors.md");
 const PEER_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/peer-protocol.md");
 /// The frames that each page shows.
-const CLIENT_DUMPS: &[&str] = &["hello-request", "get-request", "get-reply"];
+const CLIENT_DUMPS: &[&str] = &["get-request"];
 const PEER_DUMPS: &[&str] = &["peer-write"];
 
 const NAMESPACE: NamespaceId = NamespaceId(1);
@@ -137,6 +139,9 @@ fn serve(
             replies.failure(ticket, &failure.retry_after(20));
         }
         Request::Get(_) => replies.read(ticket, &reads, &[value]),
+        Request::Put(put) if put.delta().is_some() => {
+            replies.written(ticket, &WriteInfo { context: &40_i64.to_le_bytes(), ..written });
+        }
         Request::Put(put) if put.options.condition == Condition::Always => {
             replies.written(ticket, &written);
         }
@@ -174,6 +179,7 @@ fn serve(
             });
             replies.page(ticket, page, Some((token, key)));
         }
+        Request::Changes(body) if Watch::is_watch(body) => replies.read(ticket, &reads, &[value]),
         Request::Changes(body) => replies.raw(ticket, Status::OK, (&changes_reply(body)).into()),
         Request::Stats => replies.json(ticket, br#"{"gets":3}"#.to_vec()),
         Request::Admin(_) => {
@@ -267,7 +273,18 @@ fn conversation() -> BTreeMap<String, (u64, Vec<u8>)> {
         range: TokenRange { first: Token::MIN, last: Token::MIN },
         after: &selection.to_vec(),
     };
-    let requests: [(&str, Outgoing<'_>); 18] = [
+    let (delta, add) =
+        ((-2_i64).to_le_bytes(), WriteOptions { flags: OperationFlags::ADD, ..plain });
+    let watch = Watch {
+        token: Token::MIN,
+        namespace: NAMESPACE,
+        key: b"user:1",
+        flags: plain.flags,
+        version: Some(version(6)),
+        wait_ms: 500,
+    };
+    let watch = watch.to_vec();
+    let requests: [(&str, Outgoing<'_>); 20] = [
         ("hello", Outgoing::Hello(Hello { name: "demo", ..Hello::default() })),
         ("ping", Outgoing::Ping(b"echo")),
         ("put", Outgoing::Operation(put(b"user:1", b"Ada", Ttl::Default, plain))),
@@ -295,6 +312,8 @@ fn conversation() -> BTreeMap<String, (u64, Vec<u8>)> {
         ),
         ("range", Outgoing::Scan(range)),
         ("changes", Outgoing::Changes(&changes)),
+        ("add", Outgoing::Operation(put(b"stock", &delta, Ttl::Millis(60_000), add))),
+        ("watch", Outgoing::Changes(&watch)),
     ];
     let mut names = Vec::new();
     let (mut writer, mut bytes) = (FrameWriter::default(), Vec::new());
@@ -416,7 +435,7 @@ fn vectors(frames: &BTreeMap<String, (u64, Vec<u8>)>) -> String {
             if frames.last_key_value().is_some_and(|(last, _)| last == name) { "" } else { "," };
         let fields = match name.starts_with("peer-") {
             true => String::new(),
-            false => format!(",{}", decoded::members(bytes, name.ends_with("-reply"))),
+            false => format!(",{}", decoded::members(name, bytes)),
         };
         writeln!(
             text,
@@ -469,7 +488,7 @@ fn hex_dumps_match_the_code() {
 
 #[test]
 fn statuses_are_all_documented() {
-    let page = std::fs::read_to_string(CLIENT_PAGE).unwrap();
+    let page = std::fs::read_to_string(ERRORS_PAGE).unwrap();
     for status in Status::ALL {
         let row = format!("| {} | `{}` |", status.0, status.name());
         assert!(page.contains(&row), "no row {row:?}");

@@ -103,7 +103,8 @@ impl<'a> Object<'a> {
 }
 
 /// The members `header` and `body` for a frame of the client protocol.
-pub(crate) fn members(frame: &[u8], is_reply: bool) -> String {
+pub(crate) fn members(name: &str, frame: &[u8]) -> String {
+    let is_reply = name.ends_with("-reply");
     let mut header = Object::new(frame);
     header.integers(match is_reply {
         true => "body_size:4 request_id:4 window:4 status:2",
@@ -114,6 +115,11 @@ pub(crate) fn members(frame: &[u8], is_reply: bool) -> String {
     let mut body = Object::new(header.rest);
     if header.has("flags", flag::SLICE) {
         body.integers("total:4 offset:4").bytes("piece", "");
+    } else if name == "watch-request" {
+        body.integers("namespace:4 wait_ms:4 key_flags:2 key_size:2 flags:2 reserved:2");
+        body.group("version", VERSION).bytes("key", "key_size");
+    } else if name == "watch-reply" {
+        reply(&mut body, Opcode::Get, header.numbers["status"]);
     } else if is_reply {
         reply(&mut body, header.opcode("opcode"), header.numbers["status"]);
     } else {

@@ -120,3 +120,41 @@ fn damage_ends_in_the_partitions_of_other_nodes_too() {
     wait(&mut cluster, "the table is rebuilt", |it| it.is_up(0) && is_rebuilt(it));
     check(&mut cluster, options);
 }
+
+/// Node 2 has missed all writes, and neither of the damaged nodes can bring it up to date.
+#[test]
+fn writes_survive_damage_in_different_blocks_of_both_their_replicas() {
+    for seed in 0..4 {
+        let damaged = if seed < 2 { [0, 1] } else { [1, 0] };
+        let options =
+            ClusterOptions { has_cache: false, partition_bits: 0, ..options(seed, 3, LWW) };
+
+        let mut cluster = start(&options);
+        cluster.kill(2);
+        cluster.drive(SECOND);
+        write(&mut cluster, 0, 0..KEYS, put(LWW));
+        flush(&mut cluster);
+        for (node, tenths) in damaged.into_iter().zip([[1, 5], [3, 7]]) {
+            let mut files = cluster.disk(node, 0).files().into_iter();
+            let (table, size) =
+                files.find(|it| it.0.extension().is_some_and(|it| it == "sst")).unwrap();
+            for tenths in tenths {
+                cluster.disk(node, 0).flip_bit(&table, size * 8 * tenths / 10);
+            }
+        }
+        cluster.network().partition(&[1].into(), 3);
+        for node in damaged {
+            let get =
+                |key| PlannedCall { key, verb: Verb::Get, level: Level::Count(1), ..put(LWW) };
+            cluster.begin_calls(node, (0..KEYS).map(get).collect());
+            wait(&mut cluster, "the reads end", SimCluster::are_clients_idle);
+            assert!(!cluster.shard(node, 0).unknown_ranges().is_empty());
+        }
+        cluster.start(2);
+        cluster.drive((3 + seed) * SECOND);
+        let now = cluster.now();
+        cluster.network().heal(now);
+        wait(&mut cluster, "the block is rebuilt", is_rebuilt);
+        check(&mut cluster, options);
+    }
+}

@@ -85,7 +85,8 @@ impl Replication {
             let all = all.map_err(malformed).ok()?;
             self.heartbeats.as_ref()?.receive(cx, from.node, all);
             return None;
-        } else if let Some(id) = sync_failed::decode(bytes) {
+        } else if let Some((id, damaged_until)) = sync_failed::decode(bytes) {
+            self.rebuild.page_failed(cx, PeerRequest { from, id }, damaged_until);
             self.catch_up.page_failed(cx, &mut self.replica.tracking, PeerRequest { from, id });
             return None;
         } else {

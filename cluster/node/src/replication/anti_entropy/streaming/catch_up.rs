@@ -35,13 +35,15 @@ use crate::context::links::Lane;
 use crate::context::{Context, TASKS_MAX, TaskOwner};
 use crate::metadata::namespaces::Mode;
 use crate::replication::anti_entropy::streaming::page::ReceivedPage;
-use crate::replication::anti_entropy::streaming::session::{LatePageAction, Session, page_message};
+use crate::replication::anti_entropy::streaming::session::{
+    END_OF_TOKEN, LatePageAction, Session, first_token_after, page_message,
+};
 use crate::replication::anti_entropy::streaming::throttle::Throttle;
 use crate::replication::replica::basis::has_merged;
 use crate::replication::replica::{outgoing, with_header};
 
 /// The format version from which on a helper reports a page that it cannot read.
-const SYNC_FAILED_LEVEL: u16 = 5;
+pub(super) const SYNC_FAILED_LEVEL: u16 = 5;
 /// Target size of a page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
 /// Limits of the page size that a receiver may request.
@@ -316,6 +318,17 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
     if !range.contains(first) {
         return cx.count_peer_refusal(from);
     }
+    // A rebuild wants all records, but only of some tokens, so the page before a damaged range is useful.
+    let rest =
+        TokenRange { first: first_token_after(first, after).min(range.last), last: range.last };
+    let damage = (needy.is_empty() && cx.schema.level() >= SYNC_FAILED_LEVEL)
+        .then(|| cx.store.unknown_ranges());
+    let damage =
+        damage.into_iter().flatten().filter(|it| it.overlaps(&rest)).min_by_key(|it| it.first);
+    if let Some(damage) = damage.filter(|it| it.contains(rest.first)) {
+        return send_page(cx, from, Ok(sync_failed::encode(id, Some(damage.last))));
+    }
+    let last_intact = damage.map(|it| Token(it.first.0 - 1));
     cx.store.add_unused(partition, &mut needy);
     let identity = cx.store.identity();
     let first_sequence = |origin| match origin == identity.node {
@@ -337,7 +350,7 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
     }
     let bytes_max = bytes_max.clamp(*PAGE_BYTES_RANGE.start(), *PAGE_BYTES_RANGE.end()) as usize;
     let after = after.map(|(namespace, key)| (namespace, key.to_vec()));
-    let range = TokenRange { first, last: range.last };
+    let range = TokenRange { first, last: last_intact.unwrap_or(range.last) };
     let (shard, incarnation) = (cx.store.clone(), cx.store.incarnation(partition));
     let schema = Rc::clone(&cx.schema);
     cx.spawn_as(TaskOwner::Peer, "catch-up", async move {
@@ -367,7 +380,7 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
                 Ok(place) => next = place,
                 Err(error) if schema.level() >= SYNC_FAILED_LEVEL => {
                     tracing::warn!(%error, "cannot read a page for another replica");
-                    return Done::SyncServed { to: from, page: Ok(sync_failed::encode(id)) };
+                    return Done::SyncServed { to: from, page: Ok(sync_failed::encode(id, None)) };
                 }
                 // The receiver times out instead.
                 Err(error) => return Done::SyncServed { to: from, page: Err(error) },
@@ -375,6 +388,7 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
         }
         let next = next.as_ref();
         let next = next.map(|(token, key)| (*token, last_namespace, key.as_slice()));
+        let next = next.or(last_intact.map(|token| (token, END_OF_TOKEN.0, END_OF_TOKEN.1)));
         let bytes = page_message(id, partition, &page, next, &own_seen, incarnation);
         Done::SyncServed { to: from, page: Ok(bytes) }
     });

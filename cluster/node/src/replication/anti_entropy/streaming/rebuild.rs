@@ -9,50 +9,45 @@
 //! ```
 //!
 //! A shard that opens with a loss may have forgotten what it had seen. Its helper must have all that the other replicas have.
+//! A replica that is damaged too cannot bring the helper up to date, so whatever it can read of the range is merged first.
 //!
 //! Invariant: until then reads of the range fail here and are served by other replicas; "absent" is never
 //! returned. During a rebuild the partition's purge floor does not advance, so that tombstones of the
 //! meantime still cover what an older page brings back.
 
-use std::collections::BTreeMap;
+mod merge;
+
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::anti_entropy::{Floor, Tracking};
+use annulus_cluster::anti_entropy::{Floor, PeerShard, Tracking};
 use annulus_cluster::message::PeerMessage;
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::seen::SeenSet;
-use annulus_engine::model::{
-    Dot, Instant, Kind, NamespaceId, PartitionId, Record, RecordRef, Timestamp, Token, TokenRange,
-};
+use annulus_engine::model::{Instant, PartitionId, Timestamp, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::{MergedIn, ScanRequest};
 
 use crate::commands::loss::{is_replaced, linearizable_groups};
 use crate::context::answer::PeerRequest;
 use crate::context::done::{Done, MergedPage};
 use crate::context::{Context, TaskOwner};
 use crate::health::Fault;
-use crate::metadata::namespaces::Mode;
+use crate::replication::anti_entropy::streaming::catch_up::SYNC_FAILED_LEVEL;
 use crate::replication::anti_entropy::streaming::page::ReceivedPage;
-use crate::replication::anti_entropy::streaming::session::{
-    LatePageAction, Session, StreamPosition,
-};
+use crate::replication::anti_entropy::streaming::session::{LatePageAction, Session};
 use crate::timeouts::DAMAGE_CHECK_NANOS;
 
 /// Target size of a page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
-
-/// How often a merge is tried for a register that must be repaired first.
-const REGISTER_TRIES_MAX: u32 = 400;
 
 /// A range that is being rebuilt.
 #[derive(Debug)]
 struct Filling {
     session: Session,
     range: TokenRange,
+    /// The replicas to read after the session's: the helper, and on top of it the damaged ones.
+    remaining: Vec<PeerShard>,
     /// The writes that the helper must have seen.
     seen: Rc<SeenSet>,
     /// If known, it replaces `seen` for this node's own sequences. Others learn of skipped ones only from its pages.
@@ -61,6 +56,15 @@ struct Filling {
     may_revert: bool,
     /// A purge floor to be applied after the rebuild.
     floor: Option<Floor>,
+}
+
+impl Filling {
+    /// Returns false if the helper has been read.
+    fn read_next_replica(&mut self, now: Instant) -> bool {
+        let Some(next) = self.remaining.pop() else { return false };
+        self.session = Session::new(self.session.partition, self.range.first, next, now);
+        true
+    }
 }
 
 /// The rebuilds of one shard: one at a time.
@@ -177,7 +181,15 @@ impl Rebuild {
             return;
         }
         let helper = helpers[(attempt % parts.len() + attempt / parts.len()) % helpers.len()];
-        let helper = cx.network.peer_shard(helper, partition).expect("helpers are connected");
+        let damaged = helpers.iter().copied().filter(|it| {
+            *it != helper
+                && is_damaged(cx, *it, range.first)
+                && cx.schema.level() >= SYNC_FAILED_LEVEL
+        });
+        let shard_of =
+            |node| cx.network.peer_shard(node, partition).expect("helpers are connected");
+        let mut remaining: Vec<PeerShard> =
+            std::iter::once(helper).chain(damaged).map(shard_of).collect();
         let elsewhere = seen_elsewhere(cx, tracking, partition, self.found_at).map(Rc::new);
         // No helper will ever have the writes that this replica shared only with a force-removed one.
         let has_removed =
@@ -195,13 +207,15 @@ impl Rebuild {
             partition = partition.0,
             first = %range.first,
             last = %range.last,
-            node = helper.node.0,
+            node = helper.0,
             "rebuilding an unreadable range from another replica"
         );
-        let session = Session::new(partition, range.first, helper, cx.now);
+        let source = remaining.pop().expect("it contains the helper");
+        let session = Session::new(partition, range.first, source, cx.now);
         assert!(self.filling.is_none(), "one rebuild runs at a time");
         let elsewhere = elsewhere.filter(|_| !may_revert);
-        self.filling = Some(Filling { session, range, seen, elsewhere, may_revert, floor: None });
+        self.filling =
+            Some(Filling { session, range, remaining, seen, elsewhere, may_revert, floor: None });
         self.request_page(cx);
     }
 
@@ -269,7 +283,7 @@ impl Rebuild {
             page.seen.of(origin).covers(here)
                 || elsewhere.is_some_and(|it| page.seen.of(own).covers(it.of(own)))
         });
-        if !is_covered {
+        if !is_covered && filling.remaining.is_empty() {
             cx.watched.serving.lacks_rebuild_source |= filling.may_revert;
             return self.end(cx, false);
         }
@@ -278,6 +292,27 @@ impl Rebuild {
         cx.spawn_as(TaskOwner::Peer, "rebuild", async move {
             Done::Rebuilt { id, page: page.rebuild(range, place).await }
         });
+    }
+
+    /// The replica cannot read a page, which may belong to another transfer.
+    pub(in crate::replication) fn page_failed<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        PeerRequest { from, id }: PeerRequest,
+        damaged_until: Option<Token>,
+    ) {
+        let Some(filling) = self.filling.as_mut().filter(|it| it.session.awaits(id, from)) else {
+            return;
+        };
+        match damaged_until.filter(|_| !filling.remaining.is_empty()) {
+            None => return self.end(cx, false),
+            Some(last) if last < filling.range.last => {
+                filling.session =
+                    Session::new(filling.session.partition, Token(last.0 + 1), from, cx.now);
+            }
+            Some(_) => _ = filling.read_next_replica(cx.now),
+        }
+        self.request_page(cx);
     }
 
     /// A page has been merged.
@@ -300,7 +335,7 @@ impl Rebuild {
             }
         };
         cx.metrics.borrow_mut().counters.refilled_records += page.merged;
-        if filling.session.merged(page.merged, page.next) {
+        if filling.session.merged(page.merged, page.next) || filling.read_next_replica(cx.now) {
             return self.request_page(cx);
         }
         filling.session.merging = true;
@@ -380,104 +415,13 @@ fn seen_elsewhere<D: Disk, R: Runtime>(
     let topology = &cx.network.topology;
     let token = partition.range(topology.partition_bits()).first;
     let counts = |node: &NodeId| {
-        let faults = cx.reported_faults(*node, token);
-        let is_damaged = faults.contains(Fault::Damaged) && cx.network.peers.is_linked(*node);
-        *node != topology.own() && !is_replaced(&cx.schema, *node) && !is_damaged
+        *node != topology.own() && !is_replaced(&cx.schema, *node) && !is_damaged(cx, *node, token)
     };
     let others: Vec<NodeId> = topology.holders(partition).into_iter().filter(counts).collect();
     tracking.seen_by(&others, partition, found_at)
 }
 
-type Key = (Token, NamespaceId, Vec<u8>);
-
-fn key_of(record: &RecordRef<'_>) -> Key {
-    (record.token, record.namespace, record.key.to_vec())
-}
-
-impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
-    /// Merges what this replica lacks of the range, and deletes what the helper has deleted. The page begins at `place`.
-    async fn rebuild(self, range: TokenRange, place: StreamPosition) -> Result<MergedPage, Error> {
-        let (mut ours, shard) = (self.ours(range, &place).await?, &self.shard);
-        let is_wanted = |record: &RecordRef<'_>| {
-            let own = ours.remove(&key_of(record));
-            let mode = self.schema.get(record.namespace).map(|it| it.mode);
-            record.kind == Kind::Siblings
-                || mode == Some(Mode::Siblings)
-                || own.is_none_or(|own| own.as_ref().version() < record.version())
-        };
-        let mut tries = 0;
-        let mut merge = async |record: &RecordRef<'_>, mode| match mode {
-            // If a register cannot be repaired, the whole rebuild is tried again.
-            _ if tries == REGISTER_TRIES_MAX => Ok(MergedIn::Duplicate),
-            Mode::Siblings => shard.merge_state_again(record).await,
-            Mode::Lww => shard.merge_again(record, self.runtime.wall()).map(MergedIn::Applied),
-            Mode::Linearizable => {
-                let found = shard.get_readable(record.token, record.namespace, record.key).await?;
-                let merged = self.merge_register(record, found)?;
-                tries = if merged.is_some() { 0 } else { tries + 1 };
-                merged.ok_or(Error::Busy { what: "a linearizable key is being repaired" })
-            }
-        };
-        let theirs = self.records().filter(|it| range.contains(it.token)).filter(is_wanted);
-        let mut merged = self.apply(theirs, &mut merge).await?;
-        // The helper does not have the remaining keys.
-        let deletes: Vec<Record> =
-            ours.values().filter_map(|it| self.without_obsolete(it)).collect();
-        let delete = async |record: &RecordRef<'_>, mode| {
-            // A tombstone has the version of the value that it replaces, so a register would ignore it.
-            merge(record, if record.kind == Kind::Siblings { mode } else { Mode::Lww }).await
-        };
-        merged += self.apply(deletes.iter().map(Record::as_ref), delete).await?;
-        let next = self.next.filter(|(token, ..)| *token <= range.last);
-        Ok(MergedPage { merged, is_spoiled: tries == REGISTER_TRIES_MAX, ingest: None, next })
-    }
-
-    /// The readable records here of the keys that the page covers.
-    async fn ours(
-        &self,
-        range: TokenRange,
-        (first, after): &StreamPosition,
-    ) -> Result<BTreeMap<Key, Record>, Error> {
-        let end = self.next.as_ref();
-        let last = end.map_or(range.last, |(token, ..)| (*token).min(range.last));
-        let after = after.as_ref().map(|(namespace, key)| (*namespace, key.as_slice()));
-        let range = TokenRange { first: *first, last };
-        let mut ours = BTreeMap::new();
-        let request = ScanRequest { range, after, namespace: None, newer_than: Timestamp::ZERO };
-        self.shard
-            .scan_readable(&request, &mut |record| {
-                let is_within = end.is_none_or(|(token, namespace, key)| {
-                    record.cmp_key(*token, *namespace, key).is_le()
-                });
-                if is_within && self.schema.get(record.namespace).is_some() {
-                    ours.insert(key_of(record), record.to_owned());
-                }
-                is_within
-            })
-            .await?;
-        Ok(ours)
-    }
-
-    /// For a key that the helper does not have: a record that deletes from it all that the helper has seen.
-    fn without_obsolete(&self, own: &Record) -> Option<Record> {
-        let has_seen = |dot: Dot| self.seen.contains(dot);
-        if own.kind == Kind::Siblings {
-            let state = KeyState::of_borrowed(own).ok()?;
-            if !state.siblings().iter().any(|sibling| has_seen(sibling.dot)) {
-                return None;
-            }
-            let mut nothing = KeyState::new();
-            nothing.fill(&self.seen.base());
-            let record = nothing.to_record(&own.as_ref());
-            return Some(Record { timestamp: own.timestamp, dot: own.dot, ..record });
-        }
-        // Of two records with the same version the later one wins.
-        let is_obsolete = own.kind == Kind::Put && has_seen(own.dot);
-        is_obsolete.then(|| Record {
-            kind: Kind::Delete,
-            expiry_ms: 0,
-            value: Vec::new(),
-            ..own.clone()
-        })
-    }
+/// Whether the node is connected, and reports damage anywhere in the shard of this token.
+fn is_damaged<D: Disk, R: Runtime>(cx: &Context<D, R>, node: NodeId, token: Token) -> bool {
+    cx.reported_faults(node, token).contains(Fault::Damaged) && cx.network.peers.is_linked(node)
 }

@@ -21,6 +21,14 @@ const PAGE_TRIES: u32 = 3;
 /// A position: a token, and the key after which to continue, if any.
 pub(super) type StreamPosition = (Token, Option<(NamespaceId, Vec<u8>)>);
 
+/// A namespace and key that follow all records of a token.
+pub(super) const END_OF_TOKEN: (NamespaceId, &[u8]) = (NamespaceId(u32::MAX), &[u8::MAX]);
+
+/// The first token that can have records after a position.
+pub(super) fn first_token_after(token: Token, after: Option<(NamespaceId, &[u8])>) -> Token {
+    Token(token.0.saturating_add(u64::from(after == Some(END_OF_TOKEN))))
+}
+
 /// The state of one transfer.
 #[derive(Debug)]
 pub(in crate::replication) struct Session {

@@ -1,0 +1,122 @@
+//! Applies a page of a rebuild.
+//!
+//! Invariant: a record is deleted here only if the page's sender has seen it, and no longer has it.
+
+use std::collections::BTreeMap;
+
+use annulus_engine::Error;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::causality::KeyState;
+use annulus_engine::model::{
+    Dot, Kind, NamespaceId, Record, RecordRef, Timestamp, Token, TokenRange,
+};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::{MergedIn, ScanRequest};
+
+use crate::context::done::MergedPage;
+use crate::metadata::namespaces::Mode;
+use crate::replication::anti_entropy::streaming::page::ReceivedPage;
+use crate::replication::anti_entropy::streaming::session::{StreamPosition, first_token_after};
+
+/// How often a merge is tried for a register that must be repaired first.
+const REGISTER_TRIES_MAX: u32 = 400;
+
+type Key = (Token, NamespaceId, Vec<u8>);
+
+fn key_of(record: &RecordRef<'_>) -> Key {
+    (record.token, record.namespace, record.key.to_vec())
+}
+
+impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
+    /// Merges what this replica lacks of the range, and deletes what the helper has deleted. The page begins at `place`.
+    pub(super) async fn rebuild(
+        self,
+        range: TokenRange,
+        place: StreamPosition,
+    ) -> Result<MergedPage, Error> {
+        let (mut ours, shard) = (self.ours(range, &place).await?, &self.shard);
+        let is_wanted = |record: &RecordRef<'_>| {
+            let own = ours.remove(&key_of(record));
+            let mode = self.schema.get(record.namespace).map(|it| it.mode);
+            record.kind == Kind::Siblings
+                || mode == Some(Mode::Siblings)
+                || own.is_none_or(|own| own.as_ref().version() < record.version())
+        };
+        let mut tries = 0;
+        let mut merge = async |record: &RecordRef<'_>, mode| match mode {
+            // If a register cannot be repaired, the whole rebuild is tried again.
+            _ if tries == REGISTER_TRIES_MAX => Ok(MergedIn::Duplicate),
+            Mode::Siblings => shard.merge_state_again(record).await,
+            Mode::Lww => shard.merge_again(record, self.runtime.wall()).map(MergedIn::Applied),
+            Mode::Linearizable => {
+                let found = shard.get_readable(record.token, record.namespace, record.key).await?;
+                let merged = self.merge_register(record, found)?;
+                tries = if merged.is_some() { 0 } else { tries + 1 };
+                merged.ok_or(Error::Busy { what: "a linearizable key is being repaired" })
+            }
+        };
+        let theirs = self.records().filter(|it| range.contains(it.token)).filter(is_wanted);
+        let mut merged = self.apply(theirs, &mut merge).await?;
+        // The helper does not have the remaining keys.
+        let deletes: Vec<Record> =
+            ours.values().filter_map(|it| self.without_obsolete(it)).collect();
+        let delete = async |record: &RecordRef<'_>, mode| {
+            // A tombstone has the version of the value that it replaces, so a register would ignore it.
+            merge(record, if record.kind == Kind::Siblings { mode } else { Mode::Lww }).await
+        };
+        merged += self.apply(deletes.iter().map(Record::as_ref), delete).await?;
+        let next = self.next.filter(|(token, namespace, key)| {
+            first_token_after(*token, Some((*namespace, key))) <= range.last
+        });
+        Ok(MergedPage { merged, is_spoiled: tries == REGISTER_TRIES_MAX, ingest: None, next })
+    }
+
+    /// The readable records here of the keys that the page covers.
+    async fn ours(
+        &self,
+        range: TokenRange,
+        (first, after): &StreamPosition,
+    ) -> Result<BTreeMap<Key, Record>, Error> {
+        let end = self.next.as_ref();
+        let last = end.map_or(range.last, |(token, ..)| (*token).min(range.last));
+        let after = after.as_ref().map(|(namespace, key)| (*namespace, key.as_slice()));
+        let range = TokenRange { first: *first, last };
+        let mut ours = BTreeMap::new();
+        let request = ScanRequest { range, after, namespace: None, newer_than: Timestamp::ZERO };
+        self.shard
+            .scan_readable(&request, &mut |record| {
+                let is_within = end.is_none_or(|(token, namespace, key)| {
+                    record.cmp_key(*token, *namespace, key).is_le()
+                });
+                if is_within && self.schema.get(record.namespace).is_some() {
+                    ours.insert(key_of(record), record.to_owned());
+                }
+                is_within
+            })
+            .await?;
+        Ok(ours)
+    }
+
+    /// For a key that the helper does not have: a record that deletes from it all that the helper has seen.
+    fn without_obsolete(&self, own: &Record) -> Option<Record> {
+        let has_seen = |dot: Dot| self.seen.contains(dot);
+        if own.kind == Kind::Siblings {
+            let state = KeyState::of_borrowed(own).ok()?;
+            if !state.siblings().iter().any(|sibling| has_seen(sibling.dot)) {
+                return None;
+            }
+            let mut nothing = KeyState::new();
+            nothing.fill(&self.seen.base());
+            let record = nothing.to_record(&own.as_ref());
+            return Some(Record { timestamp: own.timestamp, dot: own.dot, ..record });
+        }
+        // Of two records with the same version the later one wins.
+        let is_obsolete = own.kind == Kind::Put && has_seen(own.dot);
+        is_obsolete.then(|| Record {
+            kind: Kind::Delete,
+            expiry_ms: 0,
+            value: Vec::new(),
+            ..own.clone()
+        })
+    }
+}

@@ -3,7 +3,6 @@
 //! Invariant: they leave in the order in which they were added. All are in one buffer, whose memory is reused,
 //! so a message allocates nothing.
 
-use annulus_cluster::anti_entropy::Basis;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::PeerMessage;
 use annulus_cluster::message::envelope;
@@ -41,17 +40,17 @@ impl Outbox {
         self.post_with(to, lane, |buffer| buffer.extend_from_slice(bytes));
     }
 
-    /// Adds the read that `write` appends to the buffer, behind the basis of this replica's own read.
+    /// Adds the read that `write` appends to the buffer, behind the version of its basis.
     #[inline]
     pub(crate) fn post_read(
         &mut self,
         to: PeerShard,
-        basis: Option<Basis>,
+        basis: Option<u128>,
         write: impl FnOnce(&mut Vec<u8>),
     ) {
         self.post_with(to, Lane::Foreground, |buffer| {
             if let Some(basis) = basis {
-                envelope::put_basis(buffer, basis.version);
+                envelope::put_basis(buffer, basis);
             }
             write(buffer);
         });

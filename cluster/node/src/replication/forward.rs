@@ -34,7 +34,7 @@ use crate::context::Context;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::earlier_writes::{KeyId, LAST_WRITE};
 use crate::context::forwarded::{Forwarded, ForwardedRequests};
-use crate::context::links::Lane;
+
 use crate::context::mesh::{FEED_QUERY, REDIS_CHANGE};
 use crate::context::pause::WAS_PAUSED;
 use crate::context::peers::PeerEvent;
@@ -261,10 +261,7 @@ impl Forwards {
             hops: hops + 1,
             body,
         };
-        cx.network.outbox.post_with(target, Lane::Foreground, |out| {
-            basis.into_iter().for_each(|version| envelope::put_basis(out, version));
-            message.encode(out);
-        });
+        cx.network.outbox.post_read(target, basis, |out| message.encode(out));
         let is_read = matches!(opcode, Opcode::Get | Opcode::Scan | Opcode::Changes);
         let (read, untimed) = if is_read {
             (Some(request), None)

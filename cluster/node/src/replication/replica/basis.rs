@@ -85,11 +85,11 @@ pub(crate) fn has_same<D: Disk, R: Runtime>(
                 .is_some_and(|dot| tracking.was_announced(tracking.basis(), node, partition, dot)))
 }
 
-/// Whether a replica with this set has merged every write in the record.
-pub(crate) fn has_merged(seen: &SeenSet, record: &RecordRef<'_>) -> bool {
+/// Whether a replica with these dots has merged every write in the record.
+pub(crate) fn has_merged(record: &RecordRef<'_>, has_seen: impl Fn(Dot) -> bool) -> bool {
     if record.kind != Kind::Siblings {
-        return seen.contains(record.dot);
+        return has_seen(record.dot);
     }
     KeyState::of_record(record)
-        .is_ok_and(|state| state.siblings().iter().all(|sibling| seen.contains(sibling.dot)))
+        .is_ok_and(|state| state.siblings().iter().all(|sibling| has_seen(sibling.dot)))
 }

@@ -206,7 +206,9 @@ impl LocalReads {
     /// Requests the digests from a replica.
     #[inline]
     pub(crate) fn post<D: Disk, R: Runtime>(&self, cx: &mut Context<D, R>, to: PeerShard) {
-        cx.network.outbox.post_read(to, self.basis, |out| out.extend_from_slice(&self.message));
+        cx.network.outbox.post_read(to, self.basis.map(|it| it.version), |out| {
+            out.extend_from_slice(&self.message)
+        });
     }
 
     /// Whether this is the first reply of the replica, and lists every follower.

@@ -365,7 +365,7 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
                     last_namespace = record.namespace;
                     if record.timestamp > floor
                         && schema.get(record.namespace).is_some()
-                        && !has_merged(&needy, record)
+                        && !has_merged(record, |dot| needy.contains(dot))
                     {
                         // The present state: the key may have been written since the request, and is then
                         // stored without the version vector of that time.

@@ -15,7 +15,7 @@ use annulus_cluster::internal::InFlight;
 use annulus_cluster::message::{PeerMessage, Want};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
-use annulus_engine::model::{Instant, Kind, NamespaceId, Record, Token};
+use annulus_engine::model::{Instant, NamespaceId, Record, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::Charge;
 use annulus_net::wire::fields::{OperationFlags, Version};
@@ -33,6 +33,7 @@ use crate::context::writes::WriteSample;
 use crate::context::{Context, Network};
 use crate::replication::forward::micros_until;
 use crate::replication::replica::Replica;
+use crate::replication::replica::basis::has_merged;
 use crate::replication::requests::coordinator::reading_writes::ReadingWrites;
 use crate::replication::requests::coordinator::relay::RelayedWrites;
 use crate::replication::requests::coordinator::staleness;
@@ -270,7 +271,9 @@ impl Operations {
                 if let Some(followers) = followers.as_ref().filter(|_| want == Want::Digest) {
                     followers.reads.post(cx, to);
                 }
-                cx.network.outbox.post_read(to, *basis, |out| message.encode(out));
+                cx.network
+                    .outbox
+                    .post_read(to, basis.map(|it| it.version), |out| message.encode(out));
             }
             None => self.fail(cx, op, to, Lack::Lost),
         }
@@ -290,11 +293,7 @@ impl Operations {
             (&replica.tracking, record.token.partition(cx.map.partition_bits()));
         // A replica that has reported "nothing new" usually has the record, and would ignore it.
         let is_announced = |dot| tracking.was_announced(tracking.basis(), to, partition, dot);
-        let has_siblings = |it: KeyState<'_>| it.siblings().iter().all(|it| is_announced(it.dot));
-        if is_announced(record.dot)
-            && (record.kind != Kind::Siblings
-                || KeyState::of_record(&record.as_ref()).is_ok_and(has_siblings))
-        {
+        if is_announced(record.dot) && has_merged(&record.as_ref(), is_announced) {
             return;
         }
         let record = record.clone();

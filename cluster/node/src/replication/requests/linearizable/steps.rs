@@ -223,7 +223,9 @@ impl Keys {
                 let request = KeyRequest { ballot, token, namespace, key: operation.key(), want };
                 let message = PeerMessage::KeyAsk { id, epoch, ask: request };
                 cx.network.peers.note_round(cx.now, to.node);
-                cx.network.outbox.post_read(to, operation.basis, |out| message.encode(out));
+                cx.network
+                    .outbox
+                    .post_read(to, operation.basis.map(|it| it.version), |out| message.encode(out));
             }
             None => operation.replica_failed(cx.moment(), to),
         }

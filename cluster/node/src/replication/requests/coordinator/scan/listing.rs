@@ -166,7 +166,7 @@ impl<R: Runtime> Unseen<R> {
         let at = self.partitions.partition_point(|it| it.range.last < record.token);
         self.partitions.get(at).is_some_and(|UnseenPartition { range, theirs, .. }| {
             range.contains(record.token)
-                && !(theirs.contains(record.dot) && has_merged(theirs, record))
+                && !(theirs.contains(record.dot) && has_merged(record, |dot| theirs.contains(dot)))
         })
     }
 }

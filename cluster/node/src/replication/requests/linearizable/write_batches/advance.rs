@@ -33,7 +33,9 @@ impl Batch {
         message: &[u8],
     ) {
         for peer in self.route.peers.into_iter().flatten() {
-            cx.network.outbox.post_read(peer, basis, |out| out.extend_from_slice(message));
+            cx.network
+                .outbox
+                .post_read(peer, basis.map(|it| it.version), |out| out.extend_from_slice(message));
         }
     }
 

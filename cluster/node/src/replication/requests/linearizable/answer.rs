@@ -16,8 +16,7 @@ use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::reply::{ReadKey, failure_of, with_client_record};
 use crate::context::writes::WriteSample;
 use crate::replication::replica::voting;
-use crate::replication::requests::linearizable::derived::Derived;
-use crate::replication::requests::linearizable::operation::Operation;
+use crate::replication::requests::linearizable::operation::{Derived, Operation};
 
 /// The result of a read.
 pub(super) struct ChosenRead<'a> {

@@ -28,8 +28,7 @@ use crate::replication::ids::WriteId;
 use crate::replication::replica::{Replica, basis};
 use crate::replication::requests::levels::defaults;
 use crate::replication::requests::linearizable::batches::Leader;
-use crate::replication::requests::linearizable::derived::{Derived, Increment};
-use crate::replication::requests::linearizable::operation::Write;
+use crate::replication::requests::linearizable::operation::{Derived, Increment, Write};
 use crate::replication::requests::linearizable::table::INDEX_LEN;
 use crate::replication::requests::linearizable::{Begun, Keys};
 

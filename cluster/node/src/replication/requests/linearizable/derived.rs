@@ -20,7 +20,7 @@ use crate::context::Context;
 use crate::context::answer::{Origin, Responder, StoredValue};
 use crate::context::reply::{ReadKey, with_client_record};
 use crate::metadata::namespaces::Mode;
-use crate::replication::requests::linearizable::operation::{Operation, Write};
+use crate::replication::requests::linearizable::operation::{Derived, Increment, Operation, Write};
 use crate::replication::requests::linearizable::{Keys, Slot};
 
 /// The format version from which on every node knows ADD.
@@ -30,25 +30,6 @@ const INTEGER_SIZE_MAX: usize = 20;
 /// A condition that no record meets.
 const NEVER: Expect =
     Expect::Version((Timestamp(1), Dot { origin: OriginId(u32::MAX), sequence: 1 }));
-
-/// How a write is computed. To its state machine, it has no condition.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Derived {
-    Add(Increment),
-    /// The Redis queue has computed the value for a record that meets this condition.
-    Changes(Expect),
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Increment {
-    /// As in the request.
-    pub(super) delta: [u8; 8],
-    /// Applies if the key has no live value.
-    pub(super) expiry_ms: u64,
-    /// The last result, and whether the last value that gave none was an integer.
-    sum: i64,
-    has_overflowed: bool,
-}
 
 impl Increment {
     pub(super) fn new(delta: Value<'_>, expiry_ms: u64) -> Increment {

@@ -25,8 +25,7 @@ use crate::health::abilities::{STORES, TIMELY, UNSTALLED};
 use crate::replication::forward::{ForwardRequest, Forwards, Route};
 use crate::replication::replica::Replica;
 use crate::replication::requests::linearizable::Keys;
-use crate::replication::requests::linearizable::derived::Derived;
-use crate::replication::requests::linearizable::operation::Operation;
+use crate::replication::requests::linearizable::operation::{Derived, Operation};
 use crate::timeouts::{LOG_LATE_NANOS_MIN, LONG_PAUSE_NANOS_MIN, STALLED_NANOS, SWEEP_NANOS};
 
 impl Keys {

@@ -20,8 +20,6 @@ use crate::context::Context;
 use crate::context::answer::{Origin, REDIS_QUEUES};
 use crate::context::memory::UNCHARGED_VALUE_SIZE;
 use crate::context::trace::{self, Subject, Trace};
-use crate::replication::requests::linearizable::derived::Derived;
-use crate::replication::requests::linearizable::rounds::Inclusion;
 use crate::timeouts::RESUMING_NANOS_MAX;
 
 /// Largest buffer that is kept for the next operation, in bytes.
@@ -47,6 +45,35 @@ struct RecordFields {
 pub(super) struct RecordBuffer {
     fields: Option<RecordFields>,
     value: Vec<u8>,
+}
+
+/// How a write is computed. To its state machine, it has no condition.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Derived {
+    Add(Increment),
+    /// The Redis queue has computed the value for a record that meets this condition.
+    Changes(Expect),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Increment {
+    /// As in the request.
+    pub(super) delta: [u8; 8],
+    /// Applies if the key has no live value.
+    pub(super) expiry_ms: u64,
+    /// The last result, and whether the last value that gave none was an integer.
+    pub(super) sum: i64,
+    pub(super) has_overflowed: bool,
+}
+
+/// A proposal that includes a write.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Inclusion {
+    pub(super) proposal: Version,
+    /// The version of the write itself.
+    pub(super) version: Version,
+    /// The result of an ADD.
+    pub(super) sum: Option<i64>,
 }
 
 impl RecordBuffer {

@@ -27,8 +27,7 @@ use crate::context::idempotency::InternalWriter;
 use crate::context::reply::with_client_record;
 use crate::lifecycle::SafetyRule;
 use crate::replication::requests::linearizable::answer::{ChosenRead, answer_read};
-use crate::replication::requests::linearizable::derived::Derived;
-use crate::replication::requests::linearizable::operation::{Operation, Write};
+use crate::replication::requests::linearizable::operation::{Derived, Inclusion, Operation, Write};
 use crate::replication::requests::linearizable::{Keys, Slot};
 
 /// Most riders of a proposal.
@@ -37,16 +36,6 @@ pub(super) const RIDERS_MAX: u16 = 255;
 const VISITED_MAX: usize = 1024;
 /// The origin in the version of a replaced write has the number of the later writes from this bit on.
 const LATER_WRITES_SHIFT: u32 = 22;
-
-/// A proposal that includes a write.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Inclusion {
-    pub(super) proposal: Version,
-    /// The version of the write itself.
-    pub(super) version: Version,
-    /// The result of an ADD.
-    pub(super) sum: Option<i64>,
-}
 
 /// The version of a write that `later` further writes of its proposal follow.
 fn version_before((ballot, dot): Version, later: usize) -> Version {

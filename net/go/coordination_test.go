@@ -226,7 +226,7 @@ func TestUpdatesTakeTurns(t *testing.T) {
 			rejection := map[int]error{5: errors.ErrUnsupported}[i]
 			updates.Go(func() {
 				_, err := must(r.client.Namespace(ctx, "default")).Update(ctx, "k", func(current annulus.Entry) ([]byte, error) {
-					r.sleep(50 * ms)
+					r.sleep(20 * ms)
 					value, _ := current.Value()
 					return fmt.Append(value, i), rejection
 				}, timeout)
@@ -240,6 +240,16 @@ func TestUpdatesTakeTurns(t *testing.T) {
 		}
 		updates.Wait()
 		equal(t, []any{string(must(ns.Get(ctx, "k"))), r.count(wire.OpPut)}, []any{"012467", 6})
+	})
+	withRegister(t, "unless one waits for another", func(t *testing.T, r *register, ns *annulus.Namespace) {
+		value := must(ns.Update(ctx, "k", func(current annulus.Entry) ([]byte, error) {
+			value, err := current.Value()
+			if err != nil {
+				_, err = ns.Update(ctx, "k", func(annulus.Entry) ([]byte, error) { return []byte("inner "), nil })
+			}
+			return append(value, "outer"...), err
+		}))
+		equal(t, []any{string(value), r.now() < 50*ms}, []any{"inner outer", true})
 	})
 }
 

@@ -8,6 +8,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -126,7 +127,7 @@ func (ns *Namespace) Add(ctx context.Context, key string, delta int64, opts ...O
 // After a conflict, Update starts again, so change must be safe to call several times. If conflicts last until the
 // timeout, which is 10 s by default, the error matches [ErrConditionFalse]. An error from change is returned as it is.
 //
-// A client's updates of one key take turns within that timeout, so change must not call Update for the same key.
+// A client's updates of one key take turns within that timeout. If change runs for 25 ms, the next update proceeds.
 func (ns *Namespace) Update(
 	ctx context.Context, key string, change func(current Entry) ([]byte, error), opts ...Option,
 ) ([]byte, error) {
@@ -139,7 +140,8 @@ func (ns *Namespace) Update(
 	if err := ns.client.turns.take(&whole, turn); err != nil {
 		return nil, err
 	}
-	defer ns.client.turns.pass(turn)
+	pass := sync.OnceFunc(func() { ns.client.turns.pass(turn) })
+	defer pass()
 	stepTimeout := func() time.Duration {
 		return max(1, min(cmp.Or(o.timeout, ns.client.timeout), whole.deadline-cluster.Now()))
 	}
@@ -159,7 +161,9 @@ func (ns *Namespace) Update(
 				setExpiry(&op, newest.Expires)
 			}
 		}
-		if op.Value, err = change(entry); err != nil {
+		lapse := time.AfterFunc(turnCallbackMax, pass)
+		op.Value, err = change(entry)
+		if lapse.Stop(); err != nil {
 			return nil, err
 		}
 		if _, err = ns.write(ctx, op, stepTimeout()); err == nil {

@@ -5,9 +5,13 @@ package annulus
 import (
 	"slices"
 	"sync"
+	"time"
 
 	"annulus.invalid/annulus/internal/cluster"
 )
+
+// turnCallbackMax is how long an update's function may keep the turn. It could be waiting for another update of the key.
+const turnCallbackMax = 25 * time.Millisecond
 
 type turnKey struct{ namespace, key string }
 

@@ -2,6 +2,7 @@ package annulus;
 
 import static annulus.internal.Loop.MS;
 
+import annulus.internal.Alarm;
 import annulus.internal.Call.Order;
 import annulus.internal.Catalog;
 import annulus.internal.Engine;
@@ -19,6 +20,8 @@ import java.util.function.Function;
 
 /** Reads a key, and writes a function of it on the condition that the key is unchanged (rule 35). */
 final class Update {
+    /** How long the function may keep the turn. It could be waiting for another update of the key. */
+    private static final long TURN_CALLBACK_MAX = 25 * MS;
     /** The blocking update that the thread is in. */
     private static final ThreadLocal<Update> BLOCKING = new ThreadLocal<>();
 
@@ -28,6 +31,7 @@ final class Update {
     private final Function<Entry, byte[]> function;
     private final long deadline;
     private Executor executor = Runnable::run;
+    private Gate turn;
     private int conflicts;
 
     /** The name of a second line for the key, in which only updates wait. */
@@ -81,11 +85,13 @@ final class Update {
     }
 
     private void takeTurn(Order amongCalls) {
-        pass(key, amongCalls, () -> pass(new Turn(key), Order.HOLD, () -> read(0)));
+        pass(new Gate(namespace.entry, key, amongCalls, slack()), () -> {
+            turn = new Gate(namespace.entry, new Turn(key), Order.HOLD, slack());
+            pass(turn, () -> read(0));
+        });
     }
 
-    private void pass(Object line, Order order, Runnable next) {
-        Gate gate = new Gate(namespace.entry, line, order, slack());
+    private void pass(Gate gate, Runnable next) {
         Futures.then(gate.future, result, (nothing, error) -> {
             result.whenComplete((value, failure) -> gate.open());
             if (error != null) {
@@ -107,8 +113,20 @@ final class Update {
         });
     }
 
+    private byte[] callBack(Entry entry) {
+        Alarm lapse = new Alarm(TURN_CALLBACK_MAX);
+        if (turn != null) {
+            namespace.engine.submit(lapse).thenRun(turn::open);
+        }
+        try {
+            return function.apply(entry);
+        } finally {
+            namespace.engine.cancel(lapse);
+        }
+    }
+
     private void write(Entry entry) {
-        byte[] value = function.apply(entry);
+        byte[] value = callBack(entry);
         Value latest = entry.values().stream().max(Comparator.comparing(Value::version)).orElse(null);
         if (value == null && latest == null) {
             result.complete(Optional.empty());

@@ -161,17 +161,10 @@ class ThreadingTest {
     }
 
     @Test
-    void blockingAndAsynchronousUpdatesTakeTurns() {
-        CompletableFuture<Object> later = new CompletableFuture<>();
-        namespace.update(KEY, entry -> {
-            Throwable error = errorOf(namespace.withTimeout(Duration.ofMillis(50)).updateAsync(KEY, old -> VALUE));
-            assertEquals(Status.EXPIRED, assertInstanceOf(NotStartedException.class, error).status());
-            namespace.updateAsync(KEY, old -> VALUE).thenAccept(later::complete);
-            namespace.get(KEY);
-            assertEquals(2, server.received.size());
-            return VALUE;
-        });
-        later.join();
+    void functionOfAnUpdateCanWaitForAnotherUpdate() {
+        namespace.update(KEY, entry -> namespace.update(KEY, old -> VALUE).orElseThrow());
+        namespace.update(KEY, entry -> namespace.updateAsync(KEY, old -> VALUE).join().orElseThrow());
+        namespace.update(KEY, entry -> inCallback(() -> namespace.update(KEY, old -> VALUE)).orElseThrow());
     }
 
     private <T> T inCallback(Supplier<T> action) {

@@ -3,14 +3,15 @@
 //! Invariant: the lock is released only after the program has ended. If the lock is lost, the program is killed before
 //! the key expires, provided that this process is running.
 
-use std::io::{self, IsTerminal as _};
-use std::os::unix::process::CommandExt as _;
-use std::process::{Child, Command, ExitStatus};
+mod program;
+
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use annulus_client::{BlockingLock, Error, LockOptions};
 
 use crate::cli::arguments::LockArguments;
+use crate::cli::lock::program::Program;
 use crate::cli::output::print_error;
 use crate::cli::remote::{TIMEOUT_LONG, connect_to_namespace, failure};
 use crate::cli::signals::Signals;
@@ -31,8 +32,7 @@ pub(super) fn run(arguments: LockArguments) -> Outcome {
     let mut command = Command::new(&arguments.program[0]);
     command.args(&arguments.program[1..]).env("ANNULUS_LOCK_TOKEN", lock.token().to_string());
     // The key outlives the loss by at least a tenth of the TTL.
-    let ended =
-        Program::start(command).and_then(|it| it.supervise(&lock, &signals, options.ttl / 20));
+    let ended = Program::start(command).map(|it| supervise(it, &lock, &signals, options.ttl / 20));
     let is_lost = !lock.is_held();
     if let Err(error) = lock.release() {
         print_error(&format!("warning: cannot release the lock, which will expire: {error}"));
@@ -60,55 +60,31 @@ fn failure_to_acquire(error: Error) -> Failure {
     Failure { exit: Exit::NotStarted, cause: Cause::NotStarted, message }
 }
 
-struct Program {
-    child: Child,
-    /// Signals then reach its children too. Such a group could not read from the terminal.
-    has_own_group: bool,
-}
-
-impl Program {
-    fn start(mut command: Command) -> io::Result<Program> {
-        let has_own_group = !io::stdin().is_terminal();
-        if has_own_group {
-            command.process_group(0);
+/// `grace` is the time from SIGTERM to SIGKILL after a loss. A program that is stopped must end with all its processes.
+#[expect(clippy::disallowed_methods, reason = "a tool may sleep; no shard runs here")]
+fn supervise(
+    mut program: Program,
+    lock: &BlockingLock,
+    signals: &Signals,
+    grace: Duration,
+) -> ExitStatus {
+    let mut is_stopping = false;
+    while !lock.lost_within(POLL_INTERVAL) {
+        let status = program.status();
+        if signals.has_arrived() && !std::mem::replace(&mut is_stopping, true) {
+            program.signal(libc::SIGTERM);
         }
-        // SAFETY: one system call with integer arguments, which neither allocates nor takes a lock.
-        let end_with_parent = || match unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) }
-        {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        };
-        // SAFETY: between fork and exec only that system call is made.
-        unsafe { command.pre_exec(end_with_parent) };
-        Ok(Program { child: command.spawn()?, has_own_group })
-    }
-
-    /// `grace` is the time from SIGTERM to SIGKILL after a loss.
-    #[expect(clippy::disallowed_methods, reason = "a tool may sleep; no shard runs here")]
-    fn supervise(
-        mut self,
-        lock: &BlockingLock,
-        signals: &Signals,
-        grace: Duration,
-    ) -> io::Result<ExitStatus> {
-        let mut is_stopping = false;
-        while !lock.lost_within(POLL_INTERVAL) {
-            if let Some(status) = self.child.try_wait()? {
-                return Ok(status);
-            }
-            if signals.has_arrived() && !std::mem::replace(&mut is_stopping, true) {
-                self.signal(libc::SIGTERM);
-            }
+        if let Some(status) = status.filter(|_| !(is_stopping && program.has_processes())) {
+            return status;
         }
-        self.signal(libc::SIGTERM);
-        std::thread::sleep(grace.min(Duration::from_secs(5)));
-        self.signal(libc::SIGKILL);
-        self.child.wait()
     }
-
-    fn signal(&self, signal: i32) {
-        let pid = libc::pid_t::try_from(self.child.id()).expect("a process id");
-        // SAFETY: the call takes only integers. The child has not been reaped, so no other process has its ID.
-        unsafe { libc::kill(if self.has_own_group { -pid } else { pid }, signal) };
+    program.signal(libc::SIGTERM);
+    std::thread::sleep(grace.min(Duration::from_secs(5)));
+    loop {
+        program.signal(libc::SIGKILL);
+        std::thread::sleep(POLL_INTERVAL);
+        if let Some(status) = program.status().filter(|_| !program.has_processes()) {
+            return status;
+        }
     }
 }

@@ -18,7 +18,10 @@ fn start(dir: &tempfile::TempDir) -> Server {
 /// Starts a command in the namespace `exact`, and returns the lines of its output.
 fn spawn(server: &Server, arguments: &[&str]) -> (Child, impl Iterator<Item = String> + use<>) {
     let mut command = plain_command(binary());
-    command.args(arguments).env("ANNULUS_NS", "exact").env("ANNULUS_ADDR", server.client.to_string());
+    command
+        .args(arguments)
+        .env("ANNULUS_NS", "exact")
+        .env("ANNULUS_ADDR", server.client.to_string());
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
     (child, lines)
@@ -72,4 +75,19 @@ fn lock_runs_one_program_at_a_time_and_stops_it_after_a_loss() {
     assert!(lines.next().unwrap().parse::<u64>().unwrap() > token);
     let _ = server.cli(&["del", "k", "--ns", "exact"]).expect_code(0);
     assert_eq!((lines.next(), code(second)), (None, Some(5)));
+}
+
+#[test]
+fn lock_outlasts_the_children_of_a_stopped_program() {
+    let dir = scratch();
+    let server = start(&dir);
+    let lock = |option, script| spawn(&server, &["lock", "k", option, "--", "sh", "-c", script]);
+    let script = "(trap 'echo stopping' TERM; echo ready; while [ $((i += 1)) -lt 60 ]; do sleep 1; done; echo survived); true";
+    let (mut holder, mut lines) = lock("--ttl=1h", script);
+    assert_eq!(lines.next().unwrap(), "ready");
+    send_signal(holder.id().try_into().unwrap(), libc::SIGTERM);
+    assert_eq!(lines.next().unwrap(), "stopping");
+    assert_eq!(code(lock("--wait=1s", "true").0), Some(4));
+    holder.kill().unwrap();
+    assert_eq!((lines.next(), code(holder)), (None, None));
 }

@@ -70,7 +70,10 @@ impl ClusterScenario {
         }
         plan.extend((0..3).map(|_| (rng.below(self.nanos), ScenarioEvent::CompactAll)));
         // A single replica cannot survive damage.
-        if rng.one_in(3) && self.moves.1.iter().all(|(near, far)| near + far > 1) {
+        if rng.one_in(3)
+            && self.options.nodes > 1
+            && self.moves.1.iter().all(|(near, far)| near + far > 1)
+        {
             let rule = Rule::nth(Op::Read, rng.between(1, 10), Fault::FlipBit).on(".sst").times(4);
             plan.push((rng.below(self.nanos), ScenarioEvent::Disk(0, 0, rule)));
         }

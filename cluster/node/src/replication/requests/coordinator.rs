@@ -363,6 +363,7 @@ impl Replication {
                 let Replication { operations, keys, replica, .. } = self;
                 if operations.would_miss_deadline(cx, deadline)
                     || !keys.has_room(cx.health(), request)
+                    || writable::awaits_proposer(cx, placed)
                 {
                     return Err(Blocked::no_room(target));
                 }

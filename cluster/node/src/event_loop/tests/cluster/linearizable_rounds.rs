@@ -344,3 +344,19 @@ fn redis_changes_share_the_rounds_of_native_writes_that_never_pause() {
     }
     assert_eq!(busy.sums(&ids).pop(), Some(Ok(5_200)));
 }
+
+#[test]
+fn direct_add_is_proposed_by_the_first_replica_unless_that_is_silent() {
+    let mut busy = BusyKey::new(finalized(3));
+    let direct = flagged(OperationFlags::ADD.with(OperationFlags::DIRECT));
+    for proposer in [1, 2] {
+        let id = busy.put("0", WriteOptions::default());
+        written(&mut busy.cluster, 1, &[id]);
+        if proposer == 2 {
+            busy.cluster.isolated.insert(1);
+            busy.cluster.run(5 * MS);
+        }
+        let id = busy.send(2, &1i64.to_le_bytes(), Ttl::Never, direct);
+        assert_eq!(written(&mut busy.cluster, 2, &[id])[0].dot.origin.0, proposer);
+    }
+}

@@ -28,7 +28,7 @@ use crate::health::abilities::{
 };
 use crate::metadata::namespaces::Mode;
 use crate::replication::requests::levels::{defaults, is_conditional, requirement_of};
-use crate::timeouts::NO_SPACE_RETRY_MS;
+use crate::timeouts::{HEDGE_NANOS_MAX, HEDGE_NANOS_MIN, NO_SPACE_RETRY_MS};
 
 /// The format version from which on the fault of a drive diverts only the writes of its own keys.
 const DRIVE_ROUTING_LEVEL: u16 = 5;
@@ -47,7 +47,12 @@ pub(super) fn plan_request<D: Disk, R: Runtime>(
     let routing = match (namespace.mode, request) {
         (Mode::Linearizable, Request::Get(_)) => Routing::LinearizableGet,
         // Its driver has passed over the earlier replicas.
-        (Mode::Linearizable, _) if is_direct(request) => Routing::LinearizableGet,
+        (Mode::Linearizable, _)
+            if is_direct(request)
+                && proposer_silence_nanos(cx, placed).is_none_or(|it| it >= HEDGE_NANOS_MIN) =>
+        {
+            Routing::LinearizableGet
+        }
         (Mode::Linearizable, _) => Routing::OrderedWrite,
         (Mode::Lww | Mode::Siblings, _) => Routing::Quorum { scope, entry },
     };
@@ -98,6 +103,30 @@ pub(super) fn plan_request<D: Disk, R: Runtime>(
 #[inline]
 fn is_direct(request: &Request<'_>) -> bool {
     matches!(request, Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) if options.flags.has(OperationFlags::DIRECT))
+}
+
+/// For an ADD: the time since the last message of the key's first replica, if that is another node and connected. Jitter makes
+/// some clients of a busy counter pass over that replica, and two proposers would then overrule each other.
+#[inline]
+fn proposer_silence_nanos<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    placed: &PlacedRequest<'_>,
+) -> Option<u64> {
+    let (peers, is_add) =
+        (&cx.network.peers, matches!(placed.request, Request::Put(put) if put.delta().is_some()));
+    let first = placed.replicas.first().filter(|it| is_add && peers.is_linked(**it))?;
+    Some(peers.unheard_nanos(cx.now, *first))
+}
+
+/// Whether it is too early to tell if that replica has stopped. An ADD cannot be repeated, so it waits for the answer.
+#[inline]
+pub(super) fn awaits_proposer<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    placed: &PlacedRequest<'_>,
+) -> bool {
+    is_direct(placed.request)
+        && proposer_silence_nanos(cx, placed)
+            .is_some_and(|it| (HEDGE_NANOS_MIN..HEDGE_NANOS_MAX).contains(&it))
 }
 
 /// Replaces a late proposer of a linearizable key by the next near replica that works.

@@ -360,3 +360,47 @@ fn direct_add_is_proposed_by_the_first_replica_unless_that_is_silent() {
         assert_eq!(written(&mut busy.cluster, 2, &[id])[0].dot.origin.0, proposer);
     }
 }
+
+/// The reads were admitted while the value was short.
+#[test]
+fn round_does_not_copy_a_large_value_for_all_queued_reads_at_once() {
+    let mut busy = BusyKey::new(finalized(3));
+    busy.set("old");
+    busy.put("short", WriteOptions::default());
+    busy.cluster.turn();
+    let delayed = [1, 2].map(|at| (at, std::mem::take(&mut busy.cluster.nodes[at].inbox)));
+    busy.cluster.run(3 * MS);
+    let get = get_of(REGISTERS.0, &busy.key, OperationFlags::default());
+    let mut unanswered = begin(&mut busy.cluster, 1, std::iter::repeat_n(get, 200)).len() + 2;
+    busy.cluster.run(3 * MS);
+    busy.put(&"x".repeat(100_000), WriteOptions::default());
+    delayed.into_iter().for_each(|(at, messages)| busy.cluster.nodes[at].inbox.extend(messages));
+    let mut sizes = Vec::new();
+    while unanswered > 0 {
+        busy.cluster.turn();
+        let answers = std::mem::take(&mut busy.cluster.nodes[0].answers.0);
+        assert!(answers.values().all(|(status, _)| *status == Status::OK));
+        unanswered -= answers.len();
+        sizes.push(answers.values().map(|(_, body)| body.len()).sum::<usize>());
+    }
+    assert!((100_000..2 << 20).contains(sizes.iter().max().unwrap()), "{sizes:?}");
+}
+
+#[test]
+fn riders_learn_their_sums_after_the_deadline_of_the_first_write() {
+    let mut busy = BusyKey::new(finalized(3));
+    busy.set("0");
+    let mut body = Vec::new();
+    let Operation::Put(put) = put_of(REGISTERS.0, &busy.key, OperationFlags::default()) else {
+        unreachable!("it is a put")
+    };
+    Operation::Put(Put { value: b"10".into(), ..put }).encode(&mut body);
+    let deadline = busy.cluster.executor.runtime().now().after_nanos(MS / 4);
+    let first =
+        Message::Request { from: 1, id: 0, deadline, opcode: Opcode::Put, body: body.into() };
+    busy.cluster.nodes[0].server.message(first, &mut NoWires);
+    let riders = busy.add_ones(3);
+    assert_eq!(statuses(&mut busy.cluster, &[0]), [Status::MAY_BE_APPLIED]);
+    assert_eq!(busy.sums(&riders), [11, 12, 13].map(Ok));
+    assert_eq!(busy.get().0, "13");
+}

@@ -34,6 +34,8 @@ use crate::replication::requests::linearizable::{Keys, Slot};
 pub(super) const RIDERS_MAX: u16 = 255;
 /// Most queued operations that a round looks at.
 const VISITED_MAX: usize = 1024;
+/// A round answers no further reads after this many bytes. They may have been admitted while the value was short.
+const READ_BYTES_MAX: usize = 1 << 20;
 /// The origin in the version of a replaced write has the number of the later writes from this bit on.
 const LATER_WRITES_SHIFT: u32 = 22;
 
@@ -275,7 +277,15 @@ impl Keys {
         }
         if let Some((record, _)) = self.operations[slot].chosen_record(from) {
             self.contents.read(Timestamp::ZERO, record.as_ref());
+            let (value_size, mut read_bytes) = (record.map_or(0, |it| it.value.len()), 0);
             for &next in &queued {
+                let operation = &self.operations[next];
+                if operation.machine.goal() == Goal::Read && !operation.version_only {
+                    if read_bytes >= READ_BYTES_MAX {
+                        continue;
+                    }
+                    read_bytes += value_size;
+                }
                 self.conclude(cx, slot, from, next, answers, clients);
             }
         }

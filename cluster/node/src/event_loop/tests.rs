@@ -137,10 +137,20 @@ impl World {
     }
 
     fn with_cache(cache_size: usize) -> World {
+        World::open(Options { cache_size, ..Options::default() })
+    }
+
+    /// Linearizable values have a header only with the sequence numbers of a member.
+    fn member() -> World {
+        let cache_size = 1 << 20;
+        World::open(Options { cache_size, replicated: true, alone: true, ..Options::default() })
+    }
+
+    fn open(mut options: Options) -> World {
         let executor = SimExecutor::new(5);
         let runtime = executor.runtime();
         let disk = SimDisk::new(&runtime, SimDiskOptions::default());
-        let mut options = Options { partition_bits: 6, cache_size, ..Options::default() };
+        options.partition_bits = 6;
         options.memtable_size = 256 << 10;
         options.log.segment_size = 256 << 10;
         options.space = SpaceOptions { pace_below: 0, refuse_below: 0, reserve: 0 };
@@ -151,7 +161,7 @@ impl World {
             shard_count: 1,
             hash_seed: 3,
             partition_bits: 6,
-            created: WallMicros(1),
+            created: if options.replicated { runtime.true_wall() } else { WallMicros(1) },
         };
         let dir = Path::new("data/shard-000");
         let shard = executor.run(async {

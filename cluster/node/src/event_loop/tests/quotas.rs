@@ -2,7 +2,7 @@
 
 use annulus_net::client_connection::{ClientConnection, Event};
 use annulus_net::wire::operation::Delete;
-use annulus_net::wire::response::{decode_batch, decode_failure};
+use annulus_net::wire::response::{ReadReply, decode_batch, decode_failure};
 
 use super::*;
 use crate::metadata::namespaces::{Mode, Quota, Settings};
@@ -78,7 +78,9 @@ impl Tenant {
     }
 
     fn with_settings(quota: Quota, settings: &Settings) -> Tenant {
-        let (mut world, mut schema) = (World::new(), Schema::new(Compression::Lz4));
+        let is_linearizable = settings.mode == Some(Mode::Linearizable);
+        let mut world = if is_linearizable { World::member() } else { World::new() };
+        let mut schema = Schema::new(Compression::Lz4);
         schema.raise(3);
         schema.create("redis-0", settings, Compression::Lz4).unwrap();
         schema.set_quota("redis-0", quota.into()).unwrap();
@@ -332,6 +334,33 @@ fn storage_quota_refuses_only_what_adds_data() {
     assert_eq!(tenant.status(delete(b"large")), Status::OK);
     tenant.wait(60_000 * MS);
     assert_eq!((tenant.numbers().stored_bytes, tenant.status(put(b"k", b"v"))), (2, Status::OK));
+}
+
+#[test]
+fn add_obeys_every_quota_and_counts_only_if_admitted() {
+    let (key, delta) = ([b'k'; 492], 1_i64.to_le_bytes());
+    let Operation::Put(mut add) = put(&key, &delta) else { unreachable!("it is a put") };
+    add.options.flags = OperationFlags::ADD;
+    for (quota, admitted, refusal) in [
+        (Quota { requests_per_second: 10, ..Quota::default() }, 10, Status::RATE_LIMITED),
+        (Quota { bytes_per_second: 2_000, ..Quota::default() }, 4, Status::RATE_LIMITED),
+        (Quota { stored_bytes: 400, ..Quota::default() }, 0, Status::FULL),
+    ] {
+        let settings = Settings { mode: Some(Mode::Linearizable), ..Settings::default() };
+        let mut tenant = Tenant::with_settings(quota, &settings);
+        let mut schema = Schema::clone(&tenant.world.server.cx.schema);
+        schema.raise(5);
+        tenant.world.server.set_schema(Rc::new(schema));
+        assert_eq!(tenant.status(Operation::Put(add)), Status::OK);
+        tenant.wait(60_000 * MS);
+        let replies = tenant.send(&[Outgoing::Operation(Operation::Put(add)); 25]);
+        let count = |status| replies.iter().filter(|it| it.0 == status).count();
+        assert_eq!([Status::OK, refusal].map(count), [admitted, 25 - admitted], "{quota:?}");
+        tenant.wait(2_000 * MS);
+        let (_, body) = tenant.send(&[Outgoing::Operation(get(&key))]).remove(0);
+        let sum = ReadReply::decode(&body).unwrap().values[0].value.to_vec();
+        assert_eq!(sum, (1 + admitted).to_string().as_bytes());
+    }
 }
 
 #[test]

@@ -265,3 +265,30 @@ fn watch_is_refused_beyond_its_quota_and_in_other_modes() {
     watcher.watch(cluster, "k", None);
     assert_eq!(watcher.replies(cluster, 0), [(Status::BAD_REQUEST, None)]);
 }
+
+#[test]
+fn replies_to_many_waiters_stay_within_the_memory_for_replies() {
+    let cluster = &mut with_namespace(finalized(1));
+    let mut watcher = Watcher::at(cluster, 1);
+    (0..1_000).for_each(|_| watcher.watch(cluster, "k", None));
+    assert_eq!(watcher.replies(cluster, 50), []);
+    let Operation::Put(put) = put_of(REGISTERS.0, "k", OperationFlags::default()) else {
+        unreachable!("it is a put")
+    };
+    cluster.operation(1, &Operation::Put(Put { value: [7; 10_000][..].into(), ..put }));
+    cluster.run(PROMPT_MS * MS);
+    let Node { server, outputs, .. } = &cluster.nodes[0];
+    assert!(outputs.0[&CONNECTION].len() < 2 * server.cx.memory().total());
+    assert_eq!(watcher.replies(cluster, 0).len(), 1_000);
+}
+
+#[test]
+fn watch_with_the_id_from_before_a_truncation_finds_later_writes() {
+    let cluster = &mut with_namespace(finalized(3));
+    let mut watcher = Watcher::at(cluster, 1);
+    change_schema(cluster, |it| it.truncate("registers").unwrap());
+    watcher.wait(cluster, "k", None);
+    let id = cluster.nodes[0].server.cx.schema.current_id(REGISTERS);
+    assert_eq!(cluster.put(2, id.0, "k", OperationFlags::default()).0, Status::OK);
+    assert!(matches!(watcher.replies(cluster, PROMPT_MS)[..], [(Status::OK, _)]));
+}

@@ -126,8 +126,12 @@ fn damage_ends_in_the_partitions_of_other_nodes_too() {
 fn writes_survive_damage_in_different_blocks_of_both_their_replicas() {
     for seed in 0..4 {
         let damaged = if seed < 2 { [0, 1] } else { [1, 0] };
-        let options =
-            ClusterOptions { has_cache: false, partition_bits: 0, ..options(seed, 3, LWW) };
+        let options = ClusterOptions {
+            has_cache: false,
+            has_separate_drives: true,
+            partition_bits: 0,
+            ..options(seed, 3, LWW)
+        };
 
         let mut cluster = start(&options);
         cluster.kill(2);
@@ -156,5 +160,41 @@ fn writes_survive_damage_in_different_blocks_of_both_their_replicas() {
         cluster.network().heal(now);
         wait(&mut cluster, "the block is rebuilt", is_rebuilt);
         check(&mut cluster, options);
+    }
+}
+
+/// Node 1 has a damaged block, and cannot read its other table either. Node 2 has all writes.
+#[test]
+fn failing_replica_does_not_prevent_a_rebuild_from_a_complete_one() {
+    for fault in [Fault::NoDescriptor, Fault::Hang] {
+        let mut cluster = start(&ClusterOptions {
+            has_cache: false,
+            has_separate_drives: true,
+            partition_bits: 1,
+            ..options(1, 3, LWW)
+        });
+        let tables = |cluster: &SimCluster| -> Vec<PathBuf> {
+            let files = cluster.disk(1, 0).files().into_iter().map(|it| it.0);
+            files.filter(|it| it.extension().is_some_and(|it| it == "sst")).collect()
+        };
+        write(&mut cluster, 0, 1..20, put(LWW));
+        let own = flush(&mut cluster);
+        let older = tables(&cluster).remove(0);
+        let rule = Rule::nth(Op::Read, 1, fault).on(&older.to_string_lossy());
+        cluster.inject_disk_fault(1, 0, rule.forever());
+        write(&mut cluster, 0, 0..1, put(LWW));
+        cluster.drive(SECOND);
+        cluster.flush(1, 0);
+        cluster.drive(SECOND);
+        let newer = tables(&cluster).into_iter().find(|it| *it != older).unwrap();
+        cluster.disk(1, 0).flip_bit(&newer, 200);
+        cluster.begin_calls(1, vec![PlannedCall { verb: Verb::Get, ..put(LWW) }]);
+        cluster.drive(3 * SECOND);
+        assert!(!cluster.shard(1, 0).unknown_ranges().is_empty());
+        cluster.disk(0, 0).flip_bit(&own, 400);
+        cluster.start_repair(0, true);
+        // Requests to a disk that hangs must time out first.
+        cluster.drive_until(cluster.now().after_nanos(30 * SECOND), is_rebuilt);
+        wait(&mut cluster, &format!("the block is rebuilt despite {fault:?}"), is_rebuilt);
     }
 }

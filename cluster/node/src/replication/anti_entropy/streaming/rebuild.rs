@@ -50,6 +50,8 @@ struct Filling {
     remaining: Vec<PeerShard>,
     /// The writes that the helper must have seen.
     seen: Rc<SeenSet>,
+    /// `seen` may lack writes that this replica has shared only with a damaged one.
+    is_seen_partial: bool,
     /// If known, it replaces `seen` for this node's own sequences. Others learn of skipped ones only from its pages.
     elsewhere: Option<Rc<SeenSet>>,
     /// Whether an operator must accept a helper that lacks writes.
@@ -119,7 +121,7 @@ impl Rebuild {
         }
         match self.filling.as_ref().and_then(|filling| filling.session.late(now)) {
             Some(LatePageAction::Resend) => return self.request_page(cx),
-            Some(LatePageAction::GiveUp) => return self.end(cx, false),
+            Some(LatePageAction::GiveUp) => return self.give_up_replica(cx),
             None => {}
         }
         if self.filling.is_some() || now < self.next_check {
@@ -198,7 +200,8 @@ impl Rebuild {
             && !cx.services.is_loss_accepted()
             && linearizable_groups(&cx.schema).contains(&partition.placement_group(bits));
         let is_forgotten = self.lost.iter().flatten().any(|it| it.overlaps(&range));
-        let seen = match is_forgotten || (has_removed && !may_revert) {
+        let is_seen_partial = is_forgotten || (has_removed && !may_revert);
+        let seen = match is_seen_partial {
             true => elsewhere.clone(),
             false => Some(cx.store.seen(partition)),
         };
@@ -214,8 +217,16 @@ impl Rebuild {
         let session = Session::new(partition, range.first, source, cx.now);
         assert!(self.filling.is_none(), "one rebuild runs at a time");
         let elsewhere = elsewhere.filter(|_| !may_revert);
-        self.filling =
-            Some(Filling { session, range, remaining, seen, elsewhere, may_revert, floor: None });
+        self.filling = Some(Filling {
+            session,
+            range,
+            remaining,
+            seen,
+            is_seen_partial,
+            elsewhere,
+            may_revert,
+            floor: None,
+        });
         self.request_page(cx);
     }
 
@@ -253,6 +264,16 @@ impl Rebuild {
             true => session.request_next_page(cx, &SeenSet::new(), PAGE_BYTES),
             false => self.end(cx, false),
         }
+    }
+
+    /// Continues without a damaged replica that returns no page, if the helper can prove that it has all lost writes.
+    fn give_up_replica<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+        let filling = self.filling.as_mut().expect("a rebuild is in progress");
+        if filling.is_seen_partial || !filling.read_next_replica(cx.now) {
+            return self.end(cx, false);
+        }
+        filling.elsewhere = None;
+        self.request_page(cx);
     }
 
     /// Whether a page with this id is expected.
@@ -305,7 +326,7 @@ impl Rebuild {
             return;
         };
         match damaged_until.filter(|_| !filling.remaining.is_empty()) {
-            None => return self.end(cx, false),
+            None => return self.give_up_replica(cx),
             Some(last) if last < filling.range.last => {
                 filling.session =
                     Session::new(filling.session.partition, Token(last.0 + 1), from, cx.now);

@@ -94,6 +94,13 @@ impl Promises {
         self.floor.max(self.floors_of(token).promised)
     }
 
+    /// The proposer to which the key's ballots are promised beyond this timestamp.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reserved_for(&self, token: Token, after: Timestamp) -> Option<NodeId> {
+        self.held.get(token).filter(|it| it.ballot > after).map(|it| it.proposer)
+    }
+
     /// Refuses ballots of a partition up to `floor` from here on.
     pub fn raise(&mut self, partition: PartitionId, floor: Timestamp) {
         self.floor_max = self.floor_max.max(floor);

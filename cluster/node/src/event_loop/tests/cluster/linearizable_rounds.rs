@@ -404,3 +404,24 @@ fn riders_learn_their_sums_after_the_deadline_of_the_first_write() {
     assert_eq!(busy.sums(&riders), [11, 12, 13].map(Ok));
     assert_eq!(busy.get().0, "13");
 }
+
+#[test]
+fn read_on_another_replica_does_not_overrule_the_writer_of_a_busy_key() {
+    let mut busy = BusyKey::new(finalized(3));
+    busy.set("0");
+    let (mut adds, mut reads) = (Vec::new(), Vec::new());
+    for _ in 0..100 {
+        adds.extend(busy.add_ones(1));
+        let get = get_of(REGISTERS.0, &busy.key, OperationFlags::default());
+        reads.extend(begin(&mut busy.cluster, 2, [get].into_iter()));
+        busy.cluster.turn();
+        for (_, bytes) in &busy.cluster.nodes[0].inbox {
+            let message = PeerMessage::decode(envelope::open(bytes).1);
+            assert!(
+                !matches!(message, Ok(PeerMessage::KeyAsk { ask: it, .. }) if it.ballot > Timestamp::ZERO)
+            );
+        }
+    }
+    assert_eq!(busy.sums(&adds).pop(), Some(Ok(100)));
+    assert!(reads.iter().all(|id| busy.cluster.wait(2, *id).0 == Status::OK));
+}

@@ -4,6 +4,8 @@
 //! forwarded. A write that has waited long returns to its sender as `BUSY` instead, because its client may have given up.
 //! Drivers and the Redis port then send it again, and `coordinator/writable.rs` chooses another replica.
 //!
+//! A read that meets the writes of another replica is passed on too.
+//!
 //! Invariant: only an operation that has ended as not started is passed on. A connection has one unanswered write per
 //! linearizable key, so this changes no order.
 
@@ -11,7 +13,7 @@ use annulus_cluster::linearizable::{Expect, Goal};
 use annulus_cluster::message::FORWARD_HOPS_MAX;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Token;
-use annulus_engine::model::{Instant, Value};
+use annulus_engine::model::{Instant, Timestamp, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl, Version};
 use annulus_net::wire::operation::{Delete, Get, Operation as Request, Put, WriteOptions};
@@ -21,14 +23,47 @@ use annulus_net::wire::status::Status;
 use crate::context::Context;
 use crate::context::answer::{Origin, Responder};
 use crate::context::reply::WITHDRAWN;
-use crate::health::abilities::{STORES, TIMELY, UNSTALLED};
+use crate::health::abilities::{
+    ANSWERS, STORES, STORES_PROMPTLY, TAKES_FORWARDS, TIMELY, UNSTALLED,
+};
 use crate::replication::forward::{ForwardRequest, Forwards, Route};
 use crate::replication::replica::Replica;
-use crate::replication::requests::linearizable::Keys;
 use crate::replication::requests::linearizable::operation::{Derived, Operation};
+use crate::replication::requests::linearizable::{Keys, Slot};
 use crate::timeouts::{LOG_LATE_NANOS_MIN, LONG_PAUSE_NANOS_MIN, STALLED_NANOS, SWEEP_NANOS};
 
 impl Keys {
+    /// Forwards a read whose replicas disagree to the replica that keeps writing its key, where the next round answers it.
+    /// Here it would need a ballot, and the two would overrule each other. Returns whether it was forwarded.
+    #[inline]
+    pub(super) fn pass_to_writer<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        forwards: &mut Forwards,
+        slot: Slot,
+    ) -> bool {
+        let operation = &mut self.operations[slot];
+        if operation.machine.goal() != Goal::Read || !is_first_hop(operation) || !cx.may_hedge() {
+            return false;
+        }
+        let (token, needed) =
+            (operation.token, STORES_PROMPTLY | TAKES_FORWARDS | ANSWERS | TIMELY);
+        let writer = self.promises.borrow().reserved_for(token, Timestamp::new(cx.wall, 0));
+        let Some(node) = writer.filter(|it| {
+            *it != operation.own
+                && cx.network.topology.is_near(*it)
+                && cx.can(*it, needed, Some(token))
+        }) else {
+            return false;
+        };
+        let partition = token.partition(cx.map.partition_bits());
+        forward(cx, forwards, operation, Route { node, partition }, 0);
+        if operation.origin.is_none() {
+            operation.drive(|machine, out| machine.withdraw(out));
+        }
+        operation.origin.is_none()
+    }
+
     /// Ends the operations that wait for a stalled disk, if another replica can run them.
     #[inline]
     pub(super) fn withdraw_stalled<D: Disk, R: Runtime>(
@@ -71,10 +106,25 @@ pub(super) fn pass_on<D: Disk, R: Runtime>(
     let Some(route) = substitute(cx, operation) else { return };
     // After the last hop, the receiver runs the request itself. Only a first hop is hedged.
     let hops = if is_held_up(cx, operation) { 0 } else { FORWARD_HOPS_MAX - 1 };
-    let Some(origin) = operation.origin.take() else { return };
-    if operation.write.is_some() && cx.now.nanos_since(operation.began) >= LONG_PAUSE_NANOS_MIN {
+    if operation.write.is_some()
+        && cx.now.nanos_since(operation.began) >= LONG_PAUSE_NANOS_MIN
+        && let Some(origin) = operation.origin.take()
+    {
         return cx.refuse_later(origin, Failure::new(Status::BUSY, WITHDRAWN));
     }
+    forward(cx, forwards, operation, route, hops);
+}
+
+/// The operation keeps its origin only if nothing was sent.
+#[inline(never)]
+fn forward<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    forwards: &mut Forwards,
+    operation: &mut Operation,
+    route: Route,
+    hops: u8,
+) {
+    let Some(origin) = operation.origin.take() else { return };
     let (request, mut body) = (request_of(operation), cx.network.buffers.take());
     request.for_any_receiver().encode(&mut body);
 
@@ -87,7 +137,12 @@ pub(super) fn pass_on<D: Disk, R: Runtime>(
 fn is_held_up<D: Disk, R: Runtime>(cx: &Context<D, R>, operation: &Operation) -> bool {
     cx.writes.is_late
         && matches!(operation.machine.goal(), Goal::Read | Goal::Write(_, Some(_)))
-        && !matches!(operation.origin, Some(Origin::Forward { .. } | Origin::Task(_)))
+        && is_first_hop(operation)
+}
+
+/// Whether the operation was not forwarded to this node, and is not the hedge of a forwarded one.
+fn is_first_hop(operation: &Operation) -> bool {
+    !matches!(operation.origin, Some(Origin::Forward { .. } | Origin::Task(_)))
 }
 
 /// If this replica of the key is broken: the one that takes over.

@@ -168,6 +168,7 @@ impl Keys {
         while let Some(step) = self.operations[slot].pop_step_if(|_| true) {
             match step {
                 Step::Ask { to, ballot, want } => self.send_to_replica(cx, slot, to, ballot, want),
+                Step::Line | Step::Ballot if self.pass_to_writer(cx, forwards, slot) => {}
                 Step::Line => self.join_queue(cx.moment(), slot),
                 Step::Ballot => self.draw_version(cx, replica, slot),
                 Step::Void => self.void_version(cx, slot),

@@ -46,6 +46,9 @@ pub use step::{Ended, Expect, Goal, Step};
 const PAUSE_NANOS: u64 = 500_000;
 /// Its maximum.
 const PAUSE_NANOS_MAX: u64 = 100_000_000;
+/// Added to that pause if the key was reserved for this proposer, so that the other one can complete its round. Each write of
+/// a busy key begins with the shortest pause, and would otherwise always win.
+const YIELD_NANOS: u64 = 8_000_000;
 /// How long to wait for the remaining replicas when the replies differ, or one of them has promised a
 /// greater ballot, in nanoseconds.
 const STRAGGLER_WAIT_NANOS: u64 = 2_000_000;
@@ -182,6 +185,8 @@ pub struct KeyOp {
     /// The live version, or absence, from which the caller cannot compute the write.
     declined: Option<Option<Version>>,
     conflicts: u32,
+    /// Whether the next pause follows the loss of a reservation.
+    was_reserved: bool,
     /// Request values as well: a record may have to be put again.
     want_whole: bool,
     answered: u8,
@@ -262,6 +267,7 @@ impl KeyOp {
             evaluated: (None, None),
             declined: None,
             conflicts: 0,
+            was_reserved: false,
             want_whole: matches!(goal, Goal::Mend(_)),
             answered: 0,
             expiry: ExpiryView::default(),
@@ -604,6 +610,7 @@ impl KeyOp {
         match self.kept.filter(|(until, _)| version.0 <= *until) {
             Some((_, head)) => {
                 let accepted = AcceptedState { purged: Timestamp::ZERO, head: Some(head) };
+                self.was_reserved = true;
                 (self.base, self.evaluated) = (Some(head.version), (None, Some(head)));
                 self.voters.iter_mut().for_each(|voter| voter.vote = Vote::Replied(accepted));
                 let then = Ended::Written(version, 0);
@@ -809,7 +816,8 @@ impl KeyOp {
     fn pause(&mut self, moment: Moment) {
         let most = (PAUSE_NANOS << self.conflicts.min(10)).min(PAUSE_NANOS_MAX);
         self.conflicts += 1;
-        let nanos = self.rng.up_to(most);
+        let least = if std::mem::take(&mut self.was_reserved) { YIELD_NANOS } else { 0 };
+        let nanos = least + self.rng.up_to(most);
         self.phase = Phase::Pausing(moment.now.after_nanos(nanos));
     }
 

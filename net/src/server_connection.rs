@@ -10,6 +10,7 @@
 mod budget;
 mod deadlines;
 mod long_requests;
+mod node_ips;
 mod replies;
 
 use std::borrow::Cow;
@@ -22,6 +23,8 @@ use annulus_engine::model::{Instant, NamespaceId, Pieces};
 #[doc(hidden)]
 pub use budget::{Charge, LinePosition, Overdraft, Purpose, ReadEstimate};
 pub use budget::{Holding, MemoryBudget};
+#[doc(hidden)]
+pub use node_ips::NodeIps;
 pub use replies::{Replies, Ticket};
 
 use crate::wire::decoder::{Frame, FrameDecoder};

@@ -415,6 +415,8 @@ fn server_info(node: &Node, identity: &NodeIdentity, index: u32) -> ServerInfo {
                 | hello::FEATURE_MOMENT
                 | hello::FEATURE_NO_CONTEXT
                 | hello::FEATURE_WATCH
+                | hello::FEATURE_SHARES
+                | hello::FEATURE_IPS
                 | hello::FEATURE_ONCE
                 | hello::FEATURE_READS,
             cluster: identity.cluster,

@@ -78,6 +78,9 @@ struct Lane {
     position: RingPosition,
     pass: Option<Pass>,
     lacks_present: bool,
+    /// Whether its last request has the flag [`PRESENT`].
+    requests_present: bool,
+    has_ended_pass: bool,
     slowest_node: u32,
 }
 
@@ -129,9 +132,10 @@ impl Lane {
         };
         match next {
             Some((from, after)) => self.pass = Some(Pass { from, after: after.to_vec(), progress }),
-            None => self.since = progress,
+            None => (self.since, self.has_ended_pass) = (progress, true),
         }
-        (self.lacks_present, self.slowest_node) = (false, head.slowest_node);
+        self.lacks_present &= !self.requests_present;
+        self.slowest_node = head.slowest_node;
     }
 }
 
@@ -146,6 +150,8 @@ pub struct ChangesReader {
     last_id: u64,
     /// The greatest `present` of the replies.
     present: Timestamp,
+    /// A request has failed. [`PRESENT`] needs every node, so all lanes then deliver one pass of records first.
+    defers_present: bool,
     allows_missing_nodes: bool,
     /// The nodes that `present` may leave out.
     left_out: Vec<u32>,
@@ -167,6 +173,8 @@ impl ChangesReader {
             position: RingPosition::default(),
             pass: None,
             lacks_present: until == Until::CaughtUp,
+            requests_present: false,
+            has_ended_pass: false,
             slowest_node: 0,
         };
         ChangesReader {
@@ -177,6 +185,7 @@ impl ChangesReader {
             lanes: [(LaneId(0), lane)].into(),
             last_id: 0,
             present: Timestamp::ZERO,
+            defers_present: false,
             allows_missing_nodes: false,
             left_out: Vec::new(),
         }
@@ -241,7 +250,9 @@ impl ChangesReader {
             |lane: &Lane| lane.state == LaneState::Ready && !self.has_reached_present(lane);
         let id = *self.lanes.iter().find(|(_, lane)| is_due(lane))?.0;
         let share = PAGES_SIZE / u32::try_from(self.lanes.len()).unwrap_or(u32::MAX);
+        let is_deferred = self.defers_present && self.lanes.values().any(|it| !it.has_ended_pass);
         let lane = self.lanes.get_mut(&id)?;
+        lane.requests_present = lane.lacks_present && !is_deferred;
         lane.state = LaneState::InFlight;
         let (from, after) =
             lane.pass.as_ref().map_or((Token::MIN, Vec::new()), |it| (it.from, it.after.clone()));
@@ -253,7 +264,7 @@ impl ChangesReader {
             namespace: self.namespace,
             wait_ms: WAIT_MS,
             bytes_max: share.max(PAGE_SIZE_MIN).min(self.page_size_max),
-            flags: flags | if lane.lacks_present { PRESENT } else { 0 },
+            flags: flags | if lane.requests_present { PRESENT } else { 0 },
             since: lane.since.watermark,
             position: lane.position,
             from,
@@ -295,6 +306,7 @@ impl ChangesReader {
         if let Some(lane) = self.lanes.get_mut(&id) {
             lane.position = RingPosition::default();
         }
+        self.defers_present = true;
         self.retry(id);
     }
 
@@ -337,7 +349,7 @@ impl ChangesReader {
                 ..lane.clone()
             });
         }
-        if lane.lacks_present {
+        if lane.requests_present {
             self.left_out.extend(exceptions.nodes());
             self.left_out.sort_unstable();
             self.left_out.dedup();

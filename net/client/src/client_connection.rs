@@ -2,7 +2,7 @@
 //! replies out. The sans-I/O counterpart of `server_connection.rs`.
 //!
 //! Invariant: every request ends in exactly one event, a reply or a timeout, or is still in
-//! [`ClientConnection::pending`]; the unanswered requests other than WATCH never exceed the server's window, and the
+//! [`ClientConnection::pending`]; the unanswered requests never exceed what the server's window and features allow, and the
 //! memory that the server can make it use is bounded.
 
 use std::cmp::Reverse;
@@ -14,7 +14,8 @@ use annulus_wire::deadline::{self, ClockReport, RemoteClock};
 use annulus_wire::decoder::FrameDecoder;
 use annulus_wire::frame::{EVENT, FRAME_BODY_MAX, FrameError, FrameHeader, Opcode, REPLY, flag};
 use annulus_wire::hello::{
-    FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_NO_CONTEXT, FEATURE_ONCE, Hello, Welcome,
+    FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_SHARES, Hello,
+    Welcome,
 };
 use annulus_wire::internal::Watch;
 use annulus_wire::request::{DecodeContext, Outgoing};
@@ -22,6 +23,8 @@ use annulus_wire::response::decode_failure;
 use annulus_wire::slices::{FrameWriter, Gathered, Head, Reassembly, ReassemblyLimits};
 use annulus_wire::status::{Class, Status};
 use annulus_wire::version::Versions;
+
+use crate::shares::{Share, Shares};
 
 /// Largest reply accepted before the limits are known: the HELLO with the map of a large ring.
 const WELCOME_SIZE_MAX: usize = 16 << 20;
@@ -137,6 +140,10 @@ pub(crate) fn detect_protocol(bytes: &[u8]) -> Option<&'static str> {
     known.map(|(_, who)| *who).or(is_mysql.then_some("it is a MySQL server"))
 }
 
+fn is_watch(request: &Outgoing<'_>) -> bool {
+    matches!(request, Outgoing::Changes(body) if Watch::is_watch(body))
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Pending {
     sent: Instant,
@@ -147,6 +154,7 @@ struct Pending {
     /// Timed out: the reply will be dropped, but the server still counts the request.
     given_up: bool,
     is_watch: bool,
+    share: Share,
 }
 
 /// The client's side of one connection.
@@ -166,6 +174,8 @@ pub struct ClientConnection {
     deadlines: BinaryHeap<Reverse<(Instant, u32)>>,
     next_id: u32,
     window: u32,
+    /// With the feature `SHARES`, these decide which requests may exceed the window.
+    shares: Option<Shares>,
     limits: Option<(DecodeContext, usize)>,
     /// Versions that the HELLO offered.
     versions: Versions,
@@ -197,6 +207,7 @@ impl ClientConnection {
             deadlines: BinaryHeap::new(),
             next_id: 0,
             window: 1,
+            shares: None,
             limits: None,
             versions: hello.versions(),
             features: 0,
@@ -244,8 +255,12 @@ impl ClientConnection {
         if size > context.request_size_max() {
             return Err(Unsent::TooBig { limit: context.request_size_max() as u64 });
         }
-        let full = self.in_window() >= self.window as usize
-            || (self.pending_bytes + size > bytes_max && !self.is_idle());
+        let full = match &self.shares {
+            Some(shares) => {
+                !is_watch(request) && !shares.admits(Share::of(request), size, self.window as usize)
+            }
+            None => self.room() == 0 || (self.pending_bytes + size > bytes_max && !self.is_idle()),
+        };
         if full && !matches!(request, Outgoing::Hello(_)) {
             return Err(Unsent::WindowFull);
         }
@@ -367,11 +382,22 @@ impl ClientConnection {
 
     /// Whether the server has answered every request of the window, including those that timed out.
     pub(crate) fn is_idle(&self) -> bool {
-        self.in_window() == 0
+        self.pending.len() == self.watch_count
     }
 
     fn in_window(&self) -> usize {
-        self.pending.len() - self.watch_count
+        self.shares.as_ref().map_or(self.pending.len() - self.watch_count, Shares::in_window)
+    }
+
+    /// The share of a request. Without the feature, all requests have the same.
+    pub(crate) fn share_of(&self, request: &Outgoing<'_>) -> Share {
+        self.shares.as_ref().map(|_| Share::of(request)).unwrap_or_default()
+    }
+
+    /// How many requests of the share the server accepts now even without [`ClientConnection::room`].
+    pub(crate) fn reserve(&self, share: Share) -> usize {
+        let shares = self.shares.as_ref().filter(|_| !self.closing);
+        shares.map_or(0, |it| it.reserve(share, self.window as usize))
     }
 
     /// Whether a request has no reply that the server would have sent at once. A change feed waits on purpose.
@@ -433,13 +459,16 @@ impl ClientConnection {
         let opcode = request.opcode().request();
         let head = Head { request_id: id, opcode, ..head };
         self.writer.message(out, head, size, |out| request.encode(out));
-        let is_watch = matches!(request, Outgoing::Changes(body) if Watch::is_watch(body));
+        let (is_watch, share) = (is_watch(request), self.share_of(request));
+        if let Some(shares) = self.shares.as_mut().filter(|_| !is_watch) {
+            shares.add(share, size);
+        }
         self.changes_count += usize::from(opcode == Opcode::Changes.request());
         self.watch_count += usize::from(is_watch);
         let cost = if is_watch { 0 } else { u32::try_from(size).unwrap_or(u32::MAX) };
         self.pending.insert(
             id,
-            Pending { sent, cost, known: head.code, opcode, given_up: false, is_watch },
+            Pending { sent, cost, known: head.code, opcode, given_up: false, is_watch, share },
         );
         self.pending_bytes += cost as usize;
         self.waiting += 1;
@@ -490,6 +519,9 @@ impl ClientConnection {
         self.pending_bytes -= pending.cost as usize;
         self.changes_count -= usize::from(pending.opcode == Opcode::Changes.request());
         self.watch_count -= usize::from(pending.is_watch);
+        if let Some(shares) = self.shares.as_mut().filter(|_| !pending.is_watch) {
+            shares.remove(pending.share, pending.cost as usize);
+        }
         self.window = header.time_or_window.max(1);
         if header.flags & flag::OLD_MAP != 0 {
             visit(Event::OldMap { known: pending.known });
@@ -527,6 +559,7 @@ impl ClientConnection {
     fn open(&mut self, welcome: &Welcome) {
         self.features = welcome.features;
         let limits = &welcome.limits;
+        self.shares = (self.features & FEATURE_SHARES != 0).then(|| Shares::new(limits));
         let context = DecodeContext {
             hash_seed: welcome.hash_seed,
             value_size_max: limits.value_size_max,
@@ -535,7 +568,7 @@ impl ClientConnection {
         };
         self.limits = Some((context, limits.in_flight_bytes_max as usize));
         self.reassembly.set_limits(ReassemblyLimits {
-            messages_max: limits.in_flight_max as usize,
+            messages_max: 4 * limits.in_flight_max as usize,
             message_size_max: REPLY_SIZE_MAX,
             bytes_max: 4 * REPLY_SIZE_MAX,
         });

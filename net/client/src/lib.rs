@@ -130,6 +130,7 @@ mod client;
 pub mod client_connection;
 mod compat;
 mod hedging;
+mod shares;
 #[cfg_attr(doc, doc(hidden))]
 pub mod tls;
 

@@ -190,6 +190,13 @@ impl AsyncNamespace {
         self.namespace.mode_name()
     }
 
+    /// Returns a handle whose calls neither wait for the client's other calls on their key nor delay them.
+    /// Use it if tasks share keys, and each task awaits a call before it starts the next.
+    fn unordered(&self) -> AsyncNamespace {
+        let namespace = Arc::new(self.namespace.unordered());
+        AsyncNamespace { runner: Arc::clone(&self.runner), namespace }
+    }
+
     /// Returns the value of a key, or `None` if the key is absent. Raises `Siblings` if it has several
     /// values.
     ///

@@ -52,7 +52,7 @@ impl Client {
     /// Returns the namespace with this name. Raises `Refused` if there is none.
     #[pyo3(signature = (name="default"))]
     fn namespace(&self, py: Python<'_>, name: &str) -> PyResult<Namespace> {
-        Ok(Namespace { namespace: wait(py, self.client.namespace(name))? })
+        Ok(Namespace { namespace: wait(py, self.client.namespace(name))?.for_blocking_calls() })
     }
 
     /// Returns the round-trip time to a server, in seconds.

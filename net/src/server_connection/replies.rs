@@ -8,17 +8,21 @@ use annulus_engine::model::{Instant, NamespaceId, Pieces, Token, Value};
 use super::budget::{Charge, LinePosition, MemoryBudget, Purpose, ReadEstimate};
 use super::deadlines::Deadlines;
 use super::long_requests::LongRequests;
-use super::{Arrival, Caller, NANOS_PER_MS, ServerInfo, User};
+use super::{Arrival, Caller, NANOS_PER_MS, NodeIps, ServerInfo, User};
 use crate::wire::codec::size_u32;
 use crate::wire::frame::{EVENT, FRAME_BODY_MAX, FrameHeader, Opcode, REPLY, flag};
 use crate::wire::hello::{
-    FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_ITEMS, FEATURE_MAP, GrowthLimits, Hello,
-    NamespaceInfo, Welcome, map_hint,
+    FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_ITEMS, FEATURE_MAP, FEATURE_SHARES, GrowthLimits,
+    Hello, NamespaceInfo, Welcome, map_hint, want,
 };
 use crate::wire::request::{DecodeContext, Refusal, Request};
 use crate::wire::response::{self, BatchResults, Failure, Page, ReadInfo, ValueRef, WriteInfo};
 use crate::wire::slices::{FrameWriter, Head};
 use crate::wire::status::Status;
+
+/// With [`FEATURE_SHARES`], a connection may have this multiple of the limits in flight. It covers the window, the
+/// reserve of the shares, and the change feeds.
+const SHARES_FACTOR: u32 = 4;
 
 /// The permission and obligation to answer one request, once.
 #[derive(Debug, PartialEq, Eq)]
@@ -125,6 +129,8 @@ pub(super) struct ReplyState {
     pub(super) follows_map: bool,
     /// The client has negotiated [`FEATURE_ITEMS`].
     pub(super) supports_items: bool,
+    has_shares: bool,
+    pub(super) node_ips: Option<NodeIps>,
     /// The client ignores events that it does not know.
     pub(super) takes_events: bool,
     /// Its latest request had the hint of an old map: each reply reports this.
@@ -189,6 +195,14 @@ impl Replies<'_> {
     #[must_use]
     pub fn in_flight(&self) -> u32 {
         self.state.in_flight
+    }
+
+    /// Whether the client has negotiated [`FEATURE_SHARES`].
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn has_shares(&self) -> bool {
+        self.state.has_shares
     }
 
     /// Stops counting a WATCH as in flight, so that it delays no other request. The caller limits its memory.
@@ -493,8 +507,12 @@ impl Replies<'_> {
             message_ms: options.message_timeout_ms,
             idle_ms: options.idle_timeout_ms,
         };
-        let welcome = Welcome { namespaces, ..common.clone() };
+        let mut welcome = Welcome { namespaces, ..common.clone() };
+        if let Some(ips) = self.state.node_ips.as_ref().filter(|_| hello.wants & want::IPS != 0) {
+            ips.append_to(&mut welcome.nodes);
+        }
         welcome.encode_with(hello.wants, &more, &mut body);
+        self.state.has_shares = common.features & FEATURE_SHARES != 0;
         self.state.follows_map = common.features & FEATURE_MAP != 0;
         self.state.supports_items = common.features & FEATURE_ITEMS != 0;
         self.state.deadlines.reports_clock = common.features & FEATURE_DEADLINE != 0;
@@ -645,6 +663,8 @@ impl ReplyState {
             waiting: None,
             follows_map: false,
             supports_items: false,
+            has_shares: false,
+            node_ips: None,
             takes_events: false,
             has_old_map: false,
             hot: false,
@@ -665,12 +685,20 @@ impl ReplyState {
     #[inline]
     pub(super) fn admit(&mut self, cost: usize) -> bool {
         let fits = self.in_flight_bytes + cost <= self.in_flight_bytes_max;
-        if self.in_flight >= self.in_flight_max || !(fits || self.in_flight == 0) {
+        let is_full = self.in_flight >= self.in_flight_max || !(fits || self.in_flight == 0);
+        if is_full && !self.has_reserve() {
             return false;
         }
         self.in_flight += 1;
         self.in_flight_bytes += cost;
         true
+    }
+
+    #[cold]
+    fn has_reserve(&self) -> bool {
+        self.has_shares
+            && self.in_flight / SHARES_FACTOR < self.in_flight_max
+            && self.in_flight_bytes / (SHARES_FACTOR as usize) < self.in_flight_bytes_max
     }
 
     #[inline]

@@ -65,6 +65,10 @@ pub const FEATURE_HEDGE: u64 = 1 << 9;
 pub const FEATURE_ADD: u64 = 1 << 10;
 /// Feature: a CHANGES request may watch one key.
 pub const FEATURE_WATCH: u64 = 1 << 11;
+/// Feature: the window is divided among kinds of requests, and a single get is not ordered with writes.
+pub const FEATURE_SHARES: u64 = 1 << 12;
+/// Feature: a HELLO may request [`want::IPS`].
+pub const FEATURE_IPS: u64 = 1 << 13;
 /// Longest client or namespace name, in bytes.
 pub const NAME_SIZE_MAX: usize = 256;
 /// Longest credential, in bytes.
@@ -84,7 +88,9 @@ pub mod want {
     pub const NAMESPACES: u32 = 1 << 2;
     /// Data centres and racks of the nodes.
     pub const PLACES: u32 = 1 << 3;
-    /// All parts.
+    /// After a node's host name and port, a space and its IP address, if the server knows it.
+    pub const IPS: u32 = 1 << 4;
+    /// All parts that need no feature.
     pub const ALL: u32 = MAP | NODES | NAMESPACES | PLACES;
 }
 

@@ -90,6 +90,12 @@ impl LinkSet {
         self.dial_soon(peer);
     }
 
+    /// The present address of each node to which a link is up.
+    pub(crate) fn reached_ips(&self) -> impl Iterator<Item = (NodeId, IpAddr)> {
+        let up = self.links.iter().filter(|link| matches!(link.state, State::Up(..)));
+        up.map(|link| &self.peers[link.peer]).filter_map(|it| Some((it.node, it.target()?.ip())))
+    }
+
     /// Ends the attempts to reach a node at an address that it has left. They would last until their timeout.
     fn abort_attempts(&mut self, peer: usize, connections: &mut Connections) {
         for index in 0..self.links.len() {

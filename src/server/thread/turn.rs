@@ -281,6 +281,7 @@ impl Served {
             self.health().note_faults(self.server.faults());
             let sent_bytes = self.sockets.connections().stats().sent_bytes;
             self.server.note_sent(sent_bytes);
+            self.server.set_node_ips(self.peers.links.reached_ips());
             self.server.note_load(self.node.load_milli());
             self.check_replacement();
             if self.peers.incoming.take_was_foreign() | self.node.security().take_was_dialled() {

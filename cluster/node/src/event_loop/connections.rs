@@ -3,7 +3,9 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 
+use annulus_cluster::NodeId;
 use annulus_engine::disk::Disk;
+use annulus_engine::model::OriginId;
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Arrival, Received, Replies, ServerConnection};
 use annulus_net::wire::frame::Opcode;
@@ -30,9 +32,16 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             // It has not sent HELLO, so there is nothing to send yet.
             wire.drain(&mut Vec::new());
         }
+        wire.set_node_ips(self.connections.node_ips.clone());
         let session = Session::new(wire, self.connections.budget.clone());
         self.connections.sessions.insert(connection, session);
         self.cx.metrics.borrow_mut().counters.connections_accepted += 1;
+    }
+
+    /// Sets the IP addresses of the other nodes, which clients can request.
+    #[doc(hidden)]
+    pub fn set_node_ips(&self, ips: impl Iterator<Item = (NodeId, IpAddr)>) {
+        self.connections.node_ips.set(ips.map(|(node, ip)| (OriginId(node.0), ip)));
     }
 
     /// Records where the client of a new connection is.

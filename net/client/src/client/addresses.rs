@@ -2,15 +2,18 @@
 //!
 //! A node has up to two addresses: the one that the cluster lists, and a configured one at which it has answered, for
 //! example through NAT. Failed attempts alternate between them. The listed address can change without a new map
-//! version, so the client also requests the list from another node while attempts fail.
+//! version, so the client also requests the list from another node while attempts fail. That list also has the IP
+//! addresses of host names, for which DNS may be outdated. Every second attempt uses the IP address.
 //!
 //! Invariants: one request for the list at a time, and none while all nodes accept connections. Only the address of a
 //! failing node is replaced, and never by a node with an older map.
 
 use std::sync::Arc;
 
+use std::net::IpAddr;
+
 use annulus_model::{Instant, OriginId};
-use annulus_wire::hello::{FEATURE_MAP, Hello, Node, Welcome, want};
+use annulus_wire::hello::{FEATURE_IPS, FEATURE_MAP, Hello, Node, Welcome, want};
 use annulus_wire::request::Outgoing;
 use futures_channel::oneshot;
 
@@ -29,8 +32,25 @@ impl State {
         Some(&listed.address).filter(|address| !address.is_empty())
     }
 
-    /// Makes the next attempt use the node's other address, if it has two.
-    pub(super) fn alternate_address(&mut self, node: OriginId) {
+    /// Where the next attempt to connect goes.
+    pub(super) fn next_address(&self, node: OriginId) -> Option<(&String, Option<IpAddr>)> {
+        let address = self.addresses.get(&node)?;
+        let ip =
+            self.watched.get(&node).filter(|it| it.uses_reported_ip).and_then(|it| it.reported_ip);
+        Some(
+            ip.and_then(|_| self.listed_address(node))
+                .map_or((address, None), |listed| (listed, ip)),
+        )
+    }
+
+    /// Makes the next attempt use another address of the node. `ip` is that of the failed one.
+    pub(super) fn alternate_address(&mut self, node: OriginId, ip: Option<IpAddr>) {
+        if let Some(watched) = self.watched.get_mut(&node) {
+            watched.uses_reported_ip = watched.reported_ip != ip;
+        }
+        if ip.is_some() {
+            return;
+        }
         let (Some(listed), Some(reached)) = (self.listed_address(node), self.reached.get(&node))
         else {
             return;
@@ -88,7 +108,8 @@ impl Pool {
         });
         let at = usize::try_from(random % nodes.len().max(1) as u64).unwrap_or(0);
         let link = nodes.get(at).and_then(|node| state.slots.link_to(*node));
-        let hello = Outgoing::Hello(Hello { wants: want::NODES, ..self.hello() });
+        let ips = link.filter(|it| it.features & FEATURE_IPS != 0).map_or(0, |_| want::IPS);
+        let hello = Outgoing::Hello(Hello { wants: want::NODES | ips, ..self.hello() });
         let deadline = self.timer.clock.after(self.options.connect_timeout);
         // A server without the feature answers only one HELLO per connection.
         state.addresses_reply = link
@@ -101,13 +122,22 @@ impl Pool {
             return;
         }
         for Node { id, address, .. } in listed.nodes {
-            if !state.is_failing(id) || state.listed_address(id).is_none_or(|it| *it == address) {
+            let (address, ip) = address.split_once(' ').unwrap_or((&address, ""));
+            let (address, ip) = (address.to_owned(), ip.parse().ok());
+            let Some(known) = state.listed_address(id).filter(|_| state.is_failing(id)) else {
+                continue;
+            };
+            let is_same_address = *known == address;
+            let watched = state.watch(id, now, &self.options);
+            if is_same_address && (ip.is_none() || ip == watched.reported_ip) {
                 continue;
             }
+            (watched.reported_ip, watched.uses_reported_ip) = (ip, true);
+            watched.backoff = Backoff::default();
+            watched.health.forget_probe_failures();
             let known = state.welcome.iter_mut().flat_map(|it| &mut Arc::make_mut(it).nodes);
             known.filter(|node| node.id == id).for_each(|node| node.address.clone_from(&address));
             state.addresses.insert(id, address);
-            state.watch(id, now, &self.options).backoff = Backoff::default();
             self.connect_node(state, id, now);
         }
     }

@@ -15,6 +15,7 @@ use annulus_wire::hello::{Mode, Welcome};
 
 use super::fork::Process;
 use super::link::Flush;
+use super::order::Order;
 use super::types::{
     BatchAnswer, BatchOperation, ClientOptions, Error, Read, ReadOptions, Result, Sibling,
     WriteOptions, Written,
@@ -66,7 +67,9 @@ impl BlockingClient {
     /// # Errors
     /// As for the asynchronous method.
     pub fn namespace(&self, name: &str) -> Result<BlockingNamespace> {
-        Ok(BlockingNamespace { namespace: block_on(self.client.namespace(name))? })
+        Ok(BlockingNamespace {
+            namespace: block_on(self.client.namespace(name))?.for_blocking_calls(),
+        })
     }
 
     /// As [`Client::refresh`].
@@ -262,7 +265,7 @@ impl BlockingNamespace {
     #[must_use]
     pub fn pipeline<T>(&self, depth: usize) -> Pipeline<T> {
         Pipeline {
-            namespace: self.namespace.clone(),
+            namespace: Namespace { order: Order::Hold, ..self.namespace.clone() },
             depth: depth.max(1),
             tags: VecDeque::new(),
             writes: Writes {
@@ -278,7 +281,7 @@ impl BlockingNamespace {
     #[must_use]
     pub fn asynchronous(&self) -> Namespace {
         let client = Client { flush: Flush::Writer, ..self.namespace.client.clone() };
-        Namespace { client, ..self.namespace.clone() }
+        Namespace { client, order: Order::Hold, ..self.namespace.clone() }
     }
 }
 

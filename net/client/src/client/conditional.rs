@@ -23,6 +23,7 @@ use super::nodes::Chosen;
 use super::pool::Pool;
 use super::race::RequestSpec;
 use super::slots::Detour;
+use super::threads::push_waiter;
 use super::types::{Error, Result};
 use super::{Client, Effect};
 
@@ -127,7 +128,7 @@ impl Pool {
             Err(Dialing::Postponed) => Route::Unavailable,
             Err(Dialing::InProgress) => {
                 let (node, (sender, opened)) = (replica.node, oneshot::channel());
-                state.awaited.entry(node).or_default().push(sender);
+                push_waiter(state.awaited.entry(node).or_default(), sender);
                 let bound = state.watch(node, now, &self.options).health.bound(kind);
                 Route::Opening { node, opened, bound }
             }

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use annulus_model::{Instant, OriginId};
@@ -18,7 +19,7 @@ use super::handshake::Opened;
 use super::link::Link;
 use super::pool::{Pool, State};
 use super::slots::{Detour, Reservation};
-use super::threads::contain_panic;
+use super::threads::{contain_panic, push_waiter};
 use super::types::{Error, Result};
 
 /// With more nodes than connections: most standby nodes in the client's data centre, and also in
@@ -102,8 +103,7 @@ impl Pool {
         let now = self.timer.clock.now();
         let mut state = self.lock();
         if let Some(introduction) = &mut state.discovery.introduction {
-            introduction.waiting.retain(|waiting| !waiting.is_canceled());
-            introduction.waiting.push(sender);
+            push_waiter(&mut introduction.waiting, sender);
             return receiver;
         }
         self.begin_introduction(&mut state, vec![sender], now);
@@ -153,7 +153,7 @@ impl Pool {
         {
             let dialed = address.clone();
             let done = move |pool: &Pool, opened| pool.introduced(generation, &dialed, opened);
-            match self.dial(&address, ANY_SHARD, want::ALL, done) {
+            match self.dial(&address, None, ANY_SHARD, want::ALL, done) {
                 Ok(()) => {
                     introduction.in_progress += 1;
                     introduction.next_at = self.timer.clock.after(self.options.connect_timeout / 4);
@@ -244,7 +244,7 @@ impl Pool {
             let dialed = address.clone();
             let done = move |pool: &Pool, opened| pool.identified(dialed, opened);
             state.discovery.identifications +=
-                usize::from(self.dial(&address, ANY_SHARD, 0, done).is_ok());
+                usize::from(self.dial(&address, None, ANY_SHARD, 0, done).is_ok());
         }
     }
 
@@ -284,25 +284,32 @@ impl Pool {
         now: Instant,
     ) -> Dialing {
         let is_too_soon = now < state.watch(wanted.node, now, &self.options).backoff.not_before;
-        let Some(address) = state.addresses.get(&wanted.node).filter(|_| !is_too_soon) else {
+        if is_too_soon || !state.addresses.contains_key(&wanted.node) {
             return Dialing::Postponed;
-        };
+        }
         match state.slots.reserve(wanted, detour, now) {
             Reservation::Granted => {}
             Reservation::Redundant => return Dialing::InProgress,
             Reservation::NoRoom => return Dialing::NoRoom,
         }
+        let (address, ip) = state.next_address(wanted.node).expect("the node has an address");
         let login_number = self.settings().login_number;
-        let done = move |pool: &Pool, opened| pool.connected(wanted, login_number, opened);
-        if self.dial(address, wanted.shard, 0, done).is_ok() {
+        let done = move |pool: &Pool, opened| pool.connected(wanted, ip, login_number, opened);
+        if self.dial(address, ip, wanted.shard, 0, done).is_ok() {
             return Dialing::InProgress;
         }
         state.slots.release(wanted);
-        self.connect_failed(state, wanted.node, now);
+        self.connect_failed(state, wanted.node, ip, now);
         Dialing::Postponed
     }
 
-    fn connected(&self, wanted: Replica, login_number: u64, opened: io::Result<Opened>) {
+    fn connected(
+        &self,
+        wanted: Replica,
+        ip: Option<IpAddr>,
+        login_number: u64,
+        opened: io::Result<Opened>,
+    ) {
         let now = self.timer.clock.now();
         let mut state = self.lock();
         if login_number != self.settings().login_number {
@@ -312,7 +319,7 @@ impl Pool {
         state.slots.release(wanted);
         // Another node may have taken over the address.
         if !opened.as_ref().is_ok_and(|opened| opened.welcome.node == wanted.node) {
-            self.connect_failed(&mut state, wanted.node, now);
+            self.connect_failed(&mut state, wanted.node, ip, now);
         }
         let unused = opened.map(|opened| self.install(&mut state, opened));
         let waiting = state.awaited.remove(&wanted.node).unwrap_or_default();
@@ -326,7 +333,7 @@ impl Pool {
 
     /// Waits longer each time, with jitter, before the node is dialed again. Attempts that overlap
     /// count as one failure.
-    fn connect_failed(&self, state: &mut State, node: OriginId, now: Instant) {
+    fn connect_failed(&self, state: &mut State, node: OriginId, ip: Option<IpAddr>, now: Instant) {
         let random = self.retry().random();
         let is_last = !state.slots.is_connecting(node);
         let watched = state.watch(node, now, &self.options);
@@ -344,7 +351,7 @@ impl Pool {
             self.check_addresses_soon(state, now, random);
         }
         if is_last {
-            state.alternate_address(node);
+            state.alternate_address(node, ip);
         }
     }
 
@@ -391,6 +398,7 @@ impl Pool {
     pub(super) fn dial(
         &self,
         address: &str,
+        ip: Option<IpAddr>,
         shard: u32,
         wants: u32,
         done: impl FnOnce(&Pool, io::Result<Opened>) + Send + 'static,
@@ -405,6 +413,6 @@ impl Pool {
                 pool.note_attempt(dialed, login_number, opened, |opened| done(&pool, opened));
             }
         };
-        self.workers.dialer.dial(address, settings, &hello, Box::new(done))
+        self.workers.dialer.dial(address, ip, settings, &hello, Box::new(done))
     }
 }

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,18 +130,22 @@ impl Dialer {
         Ok(dialer)
     }
 
-    /// Starts an attempt. If this fails, `done` is not called.
+    /// Starts an attempt. If this fails, `done` is not called. An `ip` replaces the lookup of the host name, which TLS
+    /// still verifies.
     pub(super) fn dial(
         &self,
         address: &str,
+        ip: Option<IpAddr>,
         settings: Arc<Settings>,
         hello: &Hello<'_>,
         done: OnDialed,
     ) -> io::Result<()> {
         let address = address::of_server(address).map_err(io::Error::other)?;
         let deadline = self.clock.after(settings.timeout);
+        let port = address.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
+        let literal = ip.zip(port).map(SocketAddr::from).or_else(|| address.parse().ok());
         let attempt = Attempt {
-            untried: address.parse().ok().map(|literal| vec![literal].into_iter()),
+            untried: literal.map(|literal| vec![literal].into_iter()),
             address,
             hello: Hello { name: "", credential: &[], ..*hello },
             settings,

@@ -211,6 +211,11 @@ impl Health {
         }
     }
 
+    /// The node has a new address, so the pauses between its probes begin short again.
+    pub(crate) fn forget_probe_failures(&mut self) {
+        self.probe_failures = 0;
+    }
+
     /// A probe failed: the node cannot be reached. The next one follows after a random part of a
     /// bound that doubles.
     pub(crate) fn probe_failed(&mut self, now: Instant, random: u64) {

@@ -13,7 +13,7 @@ use std::task::Poll;
 
 use futures_channel::oneshot;
 
-use super::threads::lock;
+use super::threads::{lock, push_waiter};
 
 #[derive(Default)]
 pub(super) struct Latch(Mutex<State>);
@@ -45,12 +45,8 @@ impl Latch {
 
     fn subscribe(&self) -> Option<oneshot::Receiver<()>> {
         let State { is_set: false, waiting } = &mut *lock(&self.0) else { return None };
-        if waiting.len() == waiting.capacity() {
-            waiting.retain(|sender| !sender.is_canceled());
-            waiting.reserve(waiting.len());
-        }
         let (sender, receiver) = oneshot::channel();
-        waiting.push(sender);
+        push_waiter(waiting, sender);
         Some(receiver)
     }
 }

@@ -36,6 +36,7 @@ use super::timer::{Clock, Ticked, Timer};
 use crate::client_connection::{ClientConnection, Event, Unsent};
 pub(crate) use crate::hedging::Answer;
 use crate::hedging::{Connection, Route};
+use crate::shares::Share;
 
 /// Frames gathered for one write to the socket, in bytes.
 const WRITE_SIZE: usize = 128 << 10;
@@ -118,7 +119,7 @@ struct State {
     answers: BTreeMap<u32, oneshot::Sender<Outcome>>,
     /// Replies on their way to their callers. Empty between reads, and kept for its memory.
     arrived: Vec<(oneshot::Sender<Outcome>, Answer)>,
-    waiting: Waiters,
+    waiting: BTreeMap<Share, Waiters>,
     /// Reads from the socket that returned bytes.
     read_count: u64,
     /// When the last of them happened, or the connection was lost.
@@ -218,7 +219,7 @@ impl Shared {
         });
         guard.connection.note_arrival(|| now);
         self.is_hedging.store(guard.connection.is_hedging(), Ordering::Relaxed);
-        if !guard.waiting.0.is_empty() {
+        if !guard.waiting.is_empty() {
             guard.wake_waiting(now);
         }
         let is_drained = guard.connection.is_closing() && guard.answers.is_empty();
@@ -306,6 +307,21 @@ struct Waiter {
 }
 
 impl Waiters {
+    fn push(&mut self, waiter: Waiter) {
+        // Any number can be cancelled behind one that still waits.
+        if self.0.len() == self.0.capacity() {
+            self.0.retain(|it| !it.wake.is_canceled());
+            self.0.reserve(self.0.len());
+        }
+        self.0.push_back(waiter);
+    }
+
+    /// Wakes at most `count`, and returns how many it has woken.
+    fn wake(&mut self, count: usize, now: Instant) -> usize {
+        self.prune();
+        (0..count).take_while(|_| self.wake_one(now)).count()
+    }
+
     /// Removes the oldest ones if they have timed out.
     fn prune(&mut self) {
         while self.0.pop_front_if(|oldest| oldest.wake.is_canceled()).is_some() {}
@@ -332,11 +348,15 @@ impl State {
 
     /// Wakes as many waiting requests as there is room for.
     fn wake_waiting(&mut self, now: Instant) {
-        for _ in 0..self.connection.room() {
-            if !self.waiting.wake_one(now) {
-                return;
-            }
+        let mut room = self.connection.room();
+        for (share, waiters) in &mut self.waiting {
+            let count = waiters.wake(self.connection.reserve(*share), now);
+            room = room.saturating_sub(if share.is_feed() { 0 } else { count });
         }
+        self.waiting.retain(|share, waiters| {
+            room -= waiters.wake(if share.is_feed() { 0 } else { room }, now);
+            !waiters.0.is_empty()
+        });
     }
 }
 
@@ -350,10 +370,9 @@ impl Ticked for Shared {
                 late.extend(answers.remove(&id));
             }
         });
-        guard.waiting.prune();
         guard.wake_waiting(now);
         let has_work =
-            !guard.answers.is_empty() || !guard.waiting.0.is_empty() || guard.writer.is_some();
+            !guard.answers.is_empty() || !guard.waiting.is_empty() || guard.writer.is_some();
         let is_ticked = has_work && !guard.lost;
         guard.is_ticked = is_ticked;
         if !is_ticked {
@@ -396,7 +415,7 @@ impl Link {
                 out: Vec::new(),
                 answers: BTreeMap::new(),
                 arrived: Vec::new(),
-                waiting: Waiters::default(),
+                waiting: BTreeMap::new(),
                 read_count: 0,
                 received_at: timer.clock.now(),
                 busy_since: Instant(0),
@@ -487,20 +506,25 @@ impl Link {
         is_due
     }
 
-    pub(super) fn route_to(&self, replica: Replica) -> Route {
+    pub(super) fn route_to(&self, replica: Replica, request: &Outgoing<'_>) -> Route {
         let state = self.shared.lock();
         Route {
             replica,
             is_avoided: false,
             has_feature: self.is_hedging(),
-            has_room: state.connection.room() > 0,
+            has_room: state.connection.room() > 0
+                || state.connection.reserve(Share::of(request)) > 0,
             received_at: state.received_at,
             silent_since: state.silent_since(),
         }
     }
 
     /// Completes when there may be room in the window for a request with this deadline.
-    pub(crate) fn wait_for_room(&self, deadline: Instant) -> oneshot::Receiver<()> {
+    pub(crate) fn wait_for_room(
+        &self,
+        request: &Outgoing<'_>,
+        deadline: Instant,
+    ) -> oneshot::Receiver<()> {
         let since = self.timer.clock.now();
         let (sender, receiver) = oneshot::channel();
         let mut state = self.shared.lock();
@@ -508,7 +532,8 @@ impl Link {
             // No reply is outstanding that would wake it.
             let _ = sender.send(());
         } else {
-            state.waiting.0.push_back(Waiter { since, deadline, wake: sender });
+            let share = state.connection.share_of(request);
+            state.waiting.entry(share).or_default().push(Waiter { since, deadline, wake: sender });
             self.keep_ticking(state);
         }
         receiver
@@ -586,12 +611,20 @@ mod tests {
     fn wait(waiters: &mut Waiters, since: u64) -> oneshot::Receiver<()> {
         let (wake, woken) = oneshot::channel();
         let deadline = Instant((since + 100) * MS);
-        waiters.0.push_back(Waiter { since: Instant(since * MS), deadline, wake });
+        waiters.push(Waiter { since: Instant(since * MS), deadline, wake });
         woken
     }
 
     fn is_woken(woken: &mut oneshot::Receiver<()>) -> bool {
         matches!(woken.try_recv(), Ok(Some(())))
+    }
+
+    #[test]
+    fn cancelled_requests_do_not_accumulate() {
+        let mut waiters = Waiters::default();
+        let _oldest = wait(&mut waiters, 0);
+        (0..1000).for_each(|_| drop(wait(&mut waiters, 1)));
+        assert!(waiters.0.len() < 10);
     }
 
     #[test]

@@ -118,8 +118,9 @@ impl Pool {
             });
             let Some(to) = next else { return };
             let done = move |pool: &Pool, opened| pool.renewed(to, number, opened);
-            let address = state.addresses.get(&to.node);
-            state.is_renewing = address.is_some_and(|it| self.dial(it, to.shard, 0, done).is_ok());
+            let address = state.next_address(to.node);
+            state.is_renewing =
+                address.is_some_and(|(it, ip)| self.dial(it, ip, to.shard, 0, done).is_ok());
             if !state.is_renewing {
                 state.not_renewed.insert(to.node);
             }

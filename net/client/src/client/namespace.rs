@@ -17,7 +17,7 @@ use annulus_wire::hello::Mode;
 use annulus_wire::status::Status;
 
 use super::identity::{Follower, Identity, may_be_outdated};
-use super::order::{Intent, KeyUse, OrderGuard};
+use super::order::{Intent, KeyUse, Order, OrderGuard};
 use super::resend::Resender;
 use super::scan::{ScanOptions, Scanner};
 use super::target::{Mutation, Target, check_absent};
@@ -40,13 +40,26 @@ pub struct Namespace {
     pub(super) client: Client,
     pub(super) identity: Arc<Identity>,
     pub(super) resolver: Option<Resolver>,
-    /// Reads and writes do not wait for the turn of their key: for watches, locks, and an update that holds the turn.
-    pub(super) has_turn: bool,
+    pub(super) order: Order,
 }
 
 impl Namespace {
     pub(super) fn new(client: Client, identity: Identity) -> Namespace {
-        Namespace { client, identity: Arc::new(identity), resolver: None, has_turn: false }
+        Namespace { client, identity: Arc::new(identity), resolver: None, order: Order::Hold }
+    }
+
+    /// The same namespace, whose operations neither wait for the client's other operations on their key nor delay them.
+    /// Use it if tasks share keys, and each task awaits an operation before it starts the next.
+    #[must_use]
+    pub fn unordered(&self) -> Namespace {
+        Namespace { order: Order::Skip, ..self.clone() }
+    }
+
+    /// The same namespace for callers that block until each operation has ended.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_blocking_calls(self) -> Namespace {
+        Namespace { order: Order::Wait, ..self }
     }
 
     /// The same namespace with a resolver: when [`Namespace::get`] finds concurrent values, it
@@ -243,10 +256,20 @@ impl Namespace {
         intent: Intent,
         deadline: Instant,
     ) -> Result<Option<OrderGuard>> {
-        if self.has_turn {
+        if self.order == Order::Skip {
             return Ok(None);
         }
-        client.turn(self.identity.order_key(key), intent, deadline).await.map(Some)
+        let token = self.identity.order_key(key);
+        let turn = client.turn(token, intent, deadline).await?;
+        if self.order == Order::Hold {
+            return Ok(Some(turn));
+        }
+        drop(turn);
+        // The server would run these one at a time too, and remembers only a few concurrent writers of a key.
+        match intent == Intent::Write && self.mode() == Mode::Linearizable {
+            true => client.turn(Token(token.0 ^ 2), intent, deadline).await.map(Some),
+            false => Ok(None),
+        }
     }
 
     fn target<'a>(&self, client: &'a Client) -> Target<'a> {
@@ -335,7 +358,10 @@ impl Namespace {
         keys.sort_unstable();
         keys.dedup_by_key(|key| key.token);
         let repeats_a_key = keys.len() < operations.len();
-        let _turn = client.turn_of_all(keys, deadline).await?;
+        let _turn = match self.order {
+            Order::Skip => None,
+            order => client.turn_of_all(keys, deadline).await?.filter(|_| order == Order::Hold),
+        };
         self.connect_after_fork(client, deadline).await?;
         let mut follower = Follower::new(&self.identity, client, deadline);
         let mut resender = Resender::new(client, &uses, deadline);

@@ -5,6 +5,7 @@
 //! happens. While nodes are healthy, the cost of a request or a tick does not depend on their number.
 //! The decisions are in `health.rs`, `hedge.rs` and `choice.rs`.
 
+use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -32,6 +33,9 @@ const PROBE_DELAY: u64 = 2_000_000;
 pub(super) struct Watched {
     pub(super) health: Health,
     pub(super) backoff: Backoff,
+    /// Where another node has last reached it, and whether the next attempt to connect goes there.
+    pub(super) reported_ip: Option<IpAddr>,
+    pub(super) uses_reported_ip: bool,
     ping: Option<Ping>,
     /// The connection on which an answer was overdue.
     via: Weak<Link>,
@@ -76,6 +80,8 @@ impl State {
         self.watched.entry(node).or_insert_with(|| Watched {
             health: Health::new(now, options.suspect_after_min),
             backoff: Backoff::default(),
+            reported_ip: None,
+            uses_reported_ip: false,
             ping: None,
             via: Weak::new(),
         })
@@ -130,6 +136,7 @@ impl Pool {
         &self,
         state: &mut State,
         token: Token,
+        request: &Outgoing<'_>,
         now: Instant,
     ) -> (Vec<Route>, Vec<Arc<Link>>) {
         self.connect_standby(state, now);
@@ -145,7 +152,10 @@ impl Pool {
             let link = self.link_for(state, replica, Detour::AnyNode, now).ok()?;
             self.negotiate_hedging(&link, now);
             Some((
-                Route { is_avoided: node_state == NodeState::Held, ..link.route_to(replica) },
+                Route {
+                    is_avoided: node_state == NodeState::Held,
+                    ..link.route_to(replica, request)
+                },
                 link,
             ))
         };

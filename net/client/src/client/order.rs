@@ -6,13 +6,15 @@
 //! of them are reads.
 //!
 //! Invariant: an operation is woken when those before it have ended, and never waits beyond their
-//! deadlines, so that a future that is no longer polled does not block others forever.
+//! deadlines, so that a future that is no longer polled does not block others forever. Entering and leaving
+//! a queue take logarithmic time.
 
 #![expect(
     clippy::disallowed_types,
     reason = "client threads share state; shards never run this code"
 )]
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ahash::AHashMap;
@@ -23,6 +25,16 @@ use futures_channel::oneshot;
 use super::Client;
 use super::fork::Process;
 use super::types::{Error, Result};
+
+/// How the operations of a handle take part in the order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Order {
+    /// They wait for earlier operations, and hold later ones back.
+    Hold,
+    /// They only wait. Their callers are blocked, so any later operation is another caller's.
+    Wait,
+    Skip,
+}
 
 /// What an operation does with a key. A write sorts before a read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,34 +61,53 @@ struct Entry {
 /// Operations on one key, oldest first. Usually there is one, which needs no extra allocation.
 struct Queue {
     first: Entry,
-    others: Vec<Entry>,
+    others: BTreeMap<u64, Entry>,
+    /// The IDs of the writes among `others`.
+    writes: BTreeSet<u64>,
+}
+
+impl Entry {
+    fn wake(&mut self) {
+        // Its future may have been dropped.
+        let _ = self.wake.take().map(|wake| wake.send(()));
+    }
 }
 
 impl Queue {
-    fn entries(&mut self) -> impl Iterator<Item = &mut Entry> {
-        std::iter::once(&mut self.first).chain(&mut self.others)
+    fn push(&mut self, entry: Entry) {
+        self.writes.extend((!entry.is_read).then_some(entry.id));
+        self.others.insert(entry.id, entry);
     }
 
-    /// Until when the operation must wait for earlier ones; `None`: no need to wait.
-    fn blocked_until(&mut self, id: u64) -> Option<Instant> {
-        let is_read = self.entries().find(|entry| entry.id == id)?.is_read;
-        let before = self.entries().take_while(|entry| entry.id != id);
-        before.filter(|entry| !(is_read && entry.is_read)).map(|entry| entry.deadline).max()
+    fn write_before(&self, id: u64) -> Option<&Entry> {
+        let other = self.writes.range(..id).next_back().map(|id| &self.others[id]);
+        other.or((!self.first.is_read).then_some(&self.first))
     }
 
-    /// Wakes operations that no longer have to wait.
-    fn wake(&mut self) {
-        let mut only_reads = true;
-        for (index, entry) in self.entries().enumerate() {
-            only_reads &= entry.is_read;
-            if index > 0 && !only_reads {
-                return;
-            }
-            if let Some(wake) = entry.wake.take() {
-                // Its future may have been dropped.
-                let _ = wake.send(());
-            }
+    /// The last operation for which this one must wait.
+    fn blocker(&self, id: u64) -> Option<&Entry> {
+        match self.others.get(&id)?.is_read {
+            true => self.write_before(id),
+            false => Some(self.others.range(..id).next_back().map_or(&self.first, |it| it.1)),
         }
+    }
+
+    /// Removes an operation, and wakes those that no longer have to wait. Returns false if it is the only one.
+    fn remove(&mut self, id: u64) -> bool {
+        let was_write = if self.first.id == id {
+            let Some((_, mut next)) = self.others.pop_first() else { return false };
+            self.writes.remove(&next.id);
+            next.wake();
+            !std::mem::replace(&mut self.first, next).is_read
+        } else {
+            self.others.remove(&id);
+            self.writes.remove(&id)
+        };
+        if was_write && self.write_before(id).is_none() {
+            let later = self.others.range_mut(id..).map(|it| it.1);
+            later.take_while(|entry| entry.is_read).for_each(Entry::wake);
+        }
+        true
     }
 }
 
@@ -103,8 +134,13 @@ impl KeyOrder {
         for &KeyUse { token, intent } in keys {
             let entry = Entry { id, is_read: intent == Intent::Read, deadline, wake: None };
             match state.queues.get_mut(&token) {
-                Some(queue) => queue.others.push(entry),
-                None => _ = state.queues.insert(token, Queue { first: entry, others: Vec::new() }),
+                Some(queue) => queue.push(entry),
+                None => {
+                    _ = state.queues.insert(
+                        token,
+                        Queue { first: entry, others: BTreeMap::new(), writes: BTreeSet::new() },
+                    )
+                }
             }
         }
         id
@@ -119,9 +155,14 @@ impl KeyOrder {
     ) -> Option<(oneshot::Receiver<()>, Instant)> {
         let mut state = self.lock();
         let queue = state.queues.get_mut(&token)?;
-        let until = queue.blocked_until(id).filter(|until| now < *until)?;
+        let until = loop {
+            match *queue.blocker(id)? {
+                Entry { deadline, .. } if now < deadline => break deadline,
+                Entry { id: expired, .. } => _ = queue.remove(expired),
+            }
+        };
         let (wake, receiver) = oneshot::channel();
-        queue.entries().find(|entry| entry.id == id)?.wake = Some(wake);
+        queue.others.get_mut(&id)?.wake = Some(wake);
         Some((receiver, until))
     }
 
@@ -129,15 +170,9 @@ impl KeyOrder {
     fn leave(&self, token: Token, id: u64, process: Process) {
         let Some(mut state) = process.lock_for_drop(&self.0) else { return };
         let Some(queue) = state.queues.get_mut(&token) else { return };
-        if queue.first.id != id {
-            queue.others.retain(|entry| entry.id != id);
-        } else if queue.others.is_empty() {
+        if !queue.remove(id) {
             state.queues.remove(&token);
-            return;
-        } else {
-            queue.first = queue.others.remove(0);
         }
-        queue.wake();
     }
 }
 
@@ -229,6 +264,28 @@ mod tests {
 
     fn waits(order: &KeyOrder, id: u64) -> bool {
         order.wait(Token(7), id, Instant(0)).is_some()
+    }
+
+    #[test]
+    fn long_queue_wakes_each_operation_exactly_when_it_is_free() {
+        let order = KeyOrder::default();
+        let mut queue: Vec<_> = (0..200_u64)
+            .map(|at| {
+                let intent = if at * at % 7 < 2 { Intent::Write } else { Intent::Read };
+                let id = order.enter(&[KeyUse { token: Token(7), intent }], LATE);
+                (id, intent, order.wait(Token(7), id, Instant(0)).map(|it| it.0))
+            })
+            .collect();
+        while !queue.is_empty() {
+            let (id, ..) = queue.remove(queue.len().pow(2) % 11 % queue.len());
+            order.leave(Token(7), id, Process::current());
+            let mut only_reads = true;
+            for (at, (_, intent, woken)) in queue.iter_mut().enumerate() {
+                only_reads &= *intent == Intent::Read;
+                woken.take_if(|it| it.try_recv() == Ok(Some(())));
+                assert_eq!(woken.is_none(), at == 0 || only_reads);
+            }
+        }
     }
 
     #[test]

@@ -256,10 +256,12 @@ impl Client {
             _ => return None,
         };
         // Three nodes have not seen the version: it may not exist.
-        if tries.stale.is_some() && tries.rounds >= 2 {
+        // A feed repeats its requests for long by itself, and must not empty the budget of other calls.
+        let is_feed = matches!(spec.request, Outgoing::Changes(_));
+        if (tries.stale.is_some() || is_feed && !error.is_rate_limited()) && tries.rounds >= 2 {
             return None;
         }
-        let cost = if error.is_rate_limited() { Cost::Free } else { Cost::Budget };
+        let cost = if is_feed || error.is_rate_limited() { Cost::Free } else { Cost::Budget };
         let cost = tries.window.discount(cost);
         if self.pool.retry().lacks(cost) {
             error.note_empty_budget();
@@ -523,7 +525,7 @@ impl Client {
     /// Waits until there may be room in the window of a connection, or the request should go to another node.
     async fn wait_for_room(&self, spec: &RequestSpec<'_>, chosen: &Chosen) -> Result<()> {
         let clock = &self.pool.timer.clock;
-        let mut room = chosen.link.wait_for_room(spec.deadline);
+        let mut room = chosen.link.wait_for_room(spec.request, spec.deadline);
         loop {
             // The request keeps its place in the queue while the node is healthy.
             let (since, read_count) = (clock.now(), chosen.link.read_count());

@@ -19,7 +19,7 @@ use super::Client;
 use super::connect::Backoff;
 use super::health::{Health, NodeState};
 use super::pool::{Pool, State};
-use super::threads::contain_panic;
+use super::threads::{contain_panic, push_waiter};
 use super::types::{Error, Result};
 use crate::client_connection::Lost;
 
@@ -144,8 +144,7 @@ impl Client {
             if let Some(error) = pool.rejection(&mut state, clock.now()) {
                 return Err(pool.check_open().err().unwrap_or(error));
             }
-            state.rejections.waiting.retain(|waiting| !waiting.is_canceled());
-            state.rejections.waiting.push(sender);
+            push_waiter(&mut state.rejections.waiting, sender);
         }
         let either = std::future::poll_fn(|context| match Pin::new(&mut decided).poll(context) {
             Poll::Pending => Pin::new(&mut introduced).poll(context),

@@ -10,6 +10,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
+use futures_channel::oneshot;
+
 /// A thread that has not started after this time never will.
 const START_TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -37,4 +39,13 @@ pub(super) fn contain_panic<T>(run: impl FnOnce() -> T) -> Option<T> {
 /// Locks a mutex, even if a thread panicked while it held the lock.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Adds a waiter to a list, and removes the cancelled ones in amortized constant time.
+pub(super) fn push_waiter<T>(list: &mut Vec<oneshot::Sender<T>>, waiter: oneshot::Sender<T>) {
+    if list.len() == list.capacity() {
+        list.retain(|it| !it.is_canceled());
+        list.reserve(list.len());
+    }
+    list.push(waiter);
 }

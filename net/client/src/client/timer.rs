@@ -22,6 +22,8 @@ use super::threads::{self, contain_panic};
 const TICK: Duration = Duration::from_millis(5);
 /// Alarms are rounded up to a multiple of this, in nanoseconds, so that the thread wakes once for many.
 const ALARM_STEP: u64 = 1_000_000;
+/// Waits that may remain after their futures were dropped, besides one for each live wait.
+const ABANDONED_WAITS_MAX: usize = 4096;
 
 /// Monotonic time since the timer was started.
 #[derive(Clone, Copy, Debug)]
@@ -73,6 +75,8 @@ struct Shared {
 struct State {
     waits: BTreeMap<(Instant, u64), oneshot::Sender<()>>,
     next: u64,
+    /// The number of waits at which the abandoned ones are removed.
+    purge_at: usize,
     /// Ticked until they are dropped.
     ticked: Vec<Weak<dyn Ticked>>,
     /// Ticked until nothing of theirs waits.
@@ -115,6 +119,10 @@ impl Timer {
         let mut state = self.shared.lock();
         let key = (when, state.next);
         state.next += 1;
+        if state.waits.len() >= state.purge_at {
+            state.waits.retain(|_, sender| !sender.is_canceled());
+            state.purge_at = 2 * state.waits.len() + ABANDONED_WAITS_MAX;
+        }
         state.waits.insert(key, sender);
         if state.waits.keys().next() == Some(&key) {
             self.shared.changed.notify_all();
@@ -230,6 +238,14 @@ mod tests {
     use super::*;
     use crate::client::block_on;
     use crate::client::tests::failover::until;
+
+    #[test]
+    fn abandoned_waits_do_not_accumulate() {
+        let timer = Timer::start().unwrap();
+        let late = timer.clock.after(Duration::from_secs(3600));
+        (0..3 * ABANDONED_WAITS_MAX).for_each(|_| drop(timer.wait_until(late)));
+        assert!(timer.shared.lock().waits.len() <= ABANDONED_WAITS_MAX);
+    }
 
     #[test]
     fn timers_fire_in_deadline_order() {

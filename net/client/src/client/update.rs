@@ -4,14 +4,22 @@
 //! Invariant: an attempt is repeated only when its write is known not to be applied. An unknown
 //! outcome is returned to the caller, because another attempt could apply the change twice.
 
+#![expect(
+    clippy::disallowed_types,
+    reason = "client threads share state; shards never run this code"
+)]
+
 use std::pin::pin;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use annulus_model::Token;
+use annulus_model::{Instant, Token};
 use annulus_wire::fields::Ttl;
 use annulus_wire::status::Status;
 
-use super::order::Intent;
+use super::order::{Intent, Order, OrderGuard};
+use super::threads::lock;
+use super::timer::{Ticked, Timer};
 use super::types::{Error, Read, Result, WriteOptions};
 use super::{Client, Effect, Namespace};
 
@@ -20,6 +28,34 @@ const RETRY_TIME: Duration = Duration::from_secs(10);
 /// The back-off after a conflict doubles this many times. Beyond that, writers that have lost
 /// before would keep losing to those that have just begun.
 const DOUBLINGS_MAX: u32 = 4;
+/// How long the function of a blocking update may keep its turn. It could be waiting for another update of the key.
+const TURN_CALLBACK_MAX: Duration = Duration::from_millis(250);
+
+/// A turn that the timer passes on at `until`.
+struct LapsingTurn {
+    turn: Mutex<Option<OrderGuard>>,
+    until: Instant,
+}
+
+impl LapsingTurn {
+    fn during<T>(turn: &mut Option<OrderGuard>, timer: &Timer, callback: impl FnOnce() -> T) -> T {
+        let until = timer.clock.after(TURN_CALLBACK_MAX);
+        let lapsing = Arc::new(LapsingTurn { turn: Mutex::new(turn.take()), until });
+        timer.tick_until_idle(Arc::<LapsingTurn>::downgrade(&lapsing));
+        let result = callback();
+        *turn = lock(&lapsing.turn).take();
+        result
+    }
+}
+
+impl Ticked for LapsingTurn {
+    fn tick(&self, now: Instant) -> bool {
+        if now >= self.until {
+            let _passed = lock(&self.turn).take();
+        }
+        now < self.until
+    }
+}
 
 impl Namespace {
     /// Replaces the value of a key with `change(value)`, and returns the new value. `None` stands
@@ -60,9 +96,8 @@ impl Namespace {
         options: &WriteOptions,
         change: impl FnMut(Option<&[u8]>) -> std::result::Result<Option<Vec<u8>>, E>,
     ) -> std::result::Result<Option<Vec<u8>>, E> {
-        let client = self.client.local()?;
-        let attempts = pin!(self.attempt_updates(&client, key, options, change));
-        client.in_this_process(Effect::Again, attempts).await?
+        // The updates have a queue of their own, because their reads and writes enter that of the key.
+        self.update_in(Token(!self.identity.order_key(key).0), key, options, change).await
     }
 
     /// As [`Namespace::update_with`], but the client's later operations on the key wait until the update has ended.
@@ -77,12 +112,29 @@ impl Namespace {
         options: &WriteOptions,
         change: impl FnMut(Option<&[u8]>) -> std::result::Result<Option<Vec<u8>>, E>,
     ) -> std::result::Result<Option<Vec<u8>>, E> {
-        Namespace { has_turn: true, ..self.clone() }.update_with(key, options, change).await
+        if self.order == Order::Skip {
+            return self.update_with(key, options, change).await;
+        }
+        self.unordered().update_in(self.identity.order_key(key), key, options, change).await
+    }
+
+    /// The updates in one queue take turns instead of conflicting.
+    async fn update_in<E: From<Error>>(
+        &self,
+        queue: Token,
+        key: &[u8],
+        options: &WriteOptions,
+        change: impl FnMut(Option<&[u8]>) -> std::result::Result<Option<Vec<u8>>, E>,
+    ) -> std::result::Result<Option<Vec<u8>>, E> {
+        let client = self.client.local()?;
+        let attempts = pin!(self.attempt_updates(&client, queue, key, options, change));
+        client.in_this_process(Effect::Again, attempts).await?
     }
 
     async fn attempt_updates<E: From<Error>>(
         &self,
         client: &Client,
+        queue: Token,
         key: &[u8],
         options: &WriteOptions,
         mut change: impl FnMut(Option<&[u8]>) -> std::result::Result<Option<Vec<u8>>, E>,
@@ -90,11 +142,11 @@ impl Namespace {
         let pool = &client.pool;
         let retry_time = options.timeout.unwrap_or(RETRY_TIME.max(pool.options.timeout));
         let deadline = client.deadline(Some(retry_time));
-        // Updates of one key by this client take turns instead of conflicting. They have their own
-        // queue if each of them enters that of the key for its reads and writes.
-        let token = self.identity.order_key(key);
-        let queue = if self.has_turn { token } else { Token(!token.0) };
-        let _turn = client.turn(queue, Intent::Write, deadline).await?;
+        let mut turn = Some(client.turn(queue, Intent::Write, deadline).await?);
+        let mut change = |value: Option<&[u8]>| match self.order {
+            Order::Wait => LapsingTurn::during(&mut turn, &pool.timer, || change(value)),
+            Order::Hold | Order::Skip => change(value),
+        };
         let read_options = options.of_read();
         let mut conflicts = 0;
         loop {

@@ -105,7 +105,7 @@ pub(super) struct KeyWatcher {
 impl KeyWatcher {
     pub(super) fn new(namespace: &Namespace, key: &[u8], call: &'static str) -> KeyWatcher {
         // A stream that is no longer polled must not hold back the writes of its key.
-        let namespace = Namespace { has_turn: true, ..namespace.clone() };
+        let namespace = namespace.unordered();
         KeyWatcher { namespace, key: key.to_vec(), call, last: None, failed_node: None }
     }
 

@@ -514,6 +514,10 @@ class AsyncNamespace:
     @property
     def mode(self) -> str:
         """How the namespace resolves concurrent writes: `"lww"`, `"siblings"` or `"linearizable"`."""
+    def unordered(self) -> AsyncNamespace:
+        """Returns a handle whose calls neither wait for the client's other calls on their key nor delay them.
+        Use it if tasks share keys, and each task awaits a call before it starts the next.
+        """
     def get(
         self,
         key: _Key,

@@ -1,6 +1,7 @@
 //! Pipelined requests of a client on one connection.
 
 use annulus_net::client_connection::{ClientConnection, Event};
+use annulus_net::wire::hello::FEATURE_SHARES;
 use annulus_net::wire::operation::Delete;
 use annulus_net::wire::response::{ReadReply, decode_batch, decode_write};
 
@@ -45,10 +46,19 @@ struct Pipeliner {
 }
 
 impl Pipeliner {
-    fn new(mut world: World) -> Pipeliner {
+    fn new(world: World) -> Pipeliner {
+        Pipeliner::with_features(world, 0)
+    }
+
+    fn with_features(mut world: World, features: u64) -> Pipeliner {
+        Rc::make_mut(&mut world.server.cx.server_info).welcome.features |= features;
         world.server.accepted(CONNECTION);
         let mut bytes = Vec::new();
-        let client = ClientConnection::new(&Hello::default(), Instant(u64::MAX), &mut bytes);
+        let client = ClientConnection::new(
+            &Hello { features, ..Hello::default() },
+            Instant(u64::MAX),
+            &mut bytes,
+        );
         let (answers, order) = (BTreeMap::new(), Vec::new());
         let mut new = Pipeliner { world, wire: OneWire::default(), client, bytes, answers, order };
         new.deliver();
@@ -196,6 +206,18 @@ fn operations_on_one_key_apply_in_send_order() {
     assert_eq!(client.value(third), None);
     assert_eq!(client.status(made), Status::OK);
     assert_eq!(client.value(last).as_deref(), Some(&b"five"[..]));
+}
+
+#[test]
+fn read_of_a_client_with_shares_passes_a_full_window_of_writes_of_its_key() {
+    let mut world = World::new();
+    Rc::make_mut(&mut world.server.cx.server_info).welcome.limits.in_flight_max = 2;
+    let mut client = Pipeliner::with_features(world, FEATURE_SHARES);
+    let writes = [b"1", b"2"].map(|value| client.put_if("k", value, Condition::IfAbsent));
+    let read = client.get("k");
+    client.finish();
+    assert_eq!((client.order[0], client.value(read)), (read, None));
+    assert_eq!(writes.map(|id| client.status(id)), [Status::OK, Status::CONDITION_FALSE]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Pieces, Token};
 use annulus_engine::runtime::Runtime;
-use annulus_net::server_connection::{MemoryBudget, Ticket};
+use annulus_net::server_connection::{MemoryBudget, NodeIps, Ticket};
 use annulus_net::wire::operation::Operation;
 use annulus_net::wire::response::{BatchResults, Failure};
 use annulus_net::wire::status::Status;
@@ -97,6 +97,7 @@ pub(crate) struct Connections {
     /// Connections whose deferred input may be decoded.
     pub(crate) undeferred: Vec<ConnectionKey>,
     pub(crate) budget: MemoryBudget,
+    pub(crate) node_ips: NodeIps,
     pub(crate) reservations: Reservations,
     /// Closed connections whose reads are under way, or whose sockets still have replies to send.
     pub(crate) closed: Vec<ClosedConnection>,
@@ -124,6 +125,7 @@ impl Connections {
             unblocked: Vec::new(),
             undeferred: Vec::new(),
             budget: budget.clone(),
+            node_ips: NodeIps::default(),
             reservations: Reservations::default(),
             closed: Vec::new(),
             batches: BTreeMap::new(),

@@ -6,7 +6,7 @@
 use std::rc::Rc;
 
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, Timestamp};
+use annulus_engine::model::{Instant, Timestamp, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::fields::Condition;
@@ -68,7 +68,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         moment: OperationTiming,
         operation: &Operation<'_>,
     ) {
-        let (token, mut number) = (operation.key_token(), 0);
+        let (token, mut number) = (queue_token(replies, &parent, operation), 0);
         if self.connections.keeps_order {
             number = work.order.find(token);
             let is_crowded = operation.opcode() == Opcode::Get && !work.try_read(replies);
@@ -112,7 +112,8 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         operation: &Operation<'_>,
         obstacle: Obstacle,
     ) {
-        let (token, is_behind_long) = (operation.key_token(), obstacle == Obstacle::LongRequest);
+        let (token, is_behind_long) =
+            (queue_token(replies, &parent, operation), obstacle == Obstacle::LongRequest);
         let number = work.order.find(token);
         let is_full = work.order.is_full() && (is_behind_long || work.order.waits_for_longs());
         if is_full {
@@ -334,6 +335,21 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 _ => unreachable!("only requests of connections are held"),
             }
         })
+    }
+}
+
+/// A client with shares orders each caller's operations itself. Its single reads have a queue of their own, so that they
+/// and the writes of other callers do not wait for each other.
+#[inline(always)]
+fn queue_token(
+    replies: &Replies<'_>,
+    parent: &ParentRequest<'_>,
+    operation: &Operation<'_>,
+) -> Token {
+    let token = operation.key_token();
+    match (parent, operation) {
+        (ParentRequest::Single(_), Operation::Get(_)) if replies.has_shares() => Token(!token.0),
+        _ => token,
     }
 }
 

@@ -13,7 +13,7 @@
 //!
 //! Invariant: of two operations on one key of one connection, at least one a write, the later one is begun
 //! when the earlier one is answered, or when it is blind and the earlier one has its timestamp.
-//! Held operations are requests
+//! The exception is a single read of a client with the feature `SHARES`. Held operations are requests
 //! in flight, and bounded as those are. All calls are O(1) except [`KeyOrder::expire`].
 //!
 //! [`Replies::is_behind_long`]: annulus_net::server_connection::Replies::is_behind_long

@@ -68,7 +68,7 @@ impl Claim {
         let value = format!("{:016x}{:016x}{separator}{owner}", system_random()?, system_random()?);
         Ok(Claim {
             // A renewal must not wait for the client's other calls on the key.
-            namespace: Namespace { client: client.clone(), has_turn: true, ..namespace.clone() },
+            namespace: Namespace { client: client.clone(), ..namespace.unordered() },
             key: key.to_vec(),
             value: value.into(),
             ttl,

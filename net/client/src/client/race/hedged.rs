@@ -114,7 +114,7 @@ impl HedgedRequest<'_> {
                 // Their connections time them out. If this future is polled late, they may have replies already.
                 return Step::Wait;
             }
-            let (routes, mut links) = pool.routes(&mut state, self.token, now);
+            let (routes, mut links) = pool.routes(&mut state, self.token, self.spec.request, now);
             let step = self.call.step(&mut state.hedger, &routes, now);
             let Step::Send(index) = step else { return step };
             let chosen = pool.chosen(&mut state, links.swap_remove(index), self.spec.kind, now);
@@ -172,7 +172,7 @@ impl HedgedRequest<'_> {
         if (state.hedger.has_slow_shards(now) || self.call.has_unavailable_node())
             && chosen.is_none()
         {
-            let (routes, mut links) = pool.routes(state, self.token, now);
+            let (routes, mut links) = pool.routes(state, self.token, self.spec.request, now);
             let index = self.call.choose(&mut state.hedger, &routes, now);
             chosen = index.map(|index| pool.chosen(state, links.swap_remove(index), kind, now));
         }
@@ -193,7 +193,7 @@ impl HedgedRequest<'_> {
                 return result.map(|()| None);
             }
             let (state, now) = (&mut *pool.lock(), self.now());
-            let (routes, mut links) = pool.routes(state, self.token, now);
+            let (routes, mut links) = pool.routes(state, self.token, self.spec.request, now);
             if let Some(index) = self.call.divert(&mut state.hedger, &routes, full.node, now) {
                 let chosen = pool.chosen(state, links.swap_remove(index), self.spec.kind, now);
                 return Ok(Some(Chosen { is_diverted: true, ..chosen }));

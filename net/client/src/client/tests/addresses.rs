@@ -79,7 +79,7 @@ fn every_address_of_a_host_name_is_tried() {
     let settings = Arc::new(Settings { access, login_number: 0, name: String::new(), timeout });
     let (sender, opened) = mpsc::channel();
     let done = Box::new(move |opened| _ = sender.send(opened));
-    dialer.dial("nodes.invalid", settings, &Hello::default(), done).unwrap();
+    dialer.dial("nodes.invalid", None, settings, &Hello::default(), done).unwrap();
     assert_eq!(opened.recv().unwrap().unwrap().welcome.node, OriginId(3));
     drop(paused);
 }

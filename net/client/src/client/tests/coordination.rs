@@ -184,3 +184,26 @@ fn lock_that_was_overwritten_is_lost_and_leaves_the_key_alone() {
     lock.release().unwrap();
     assert_eq!(space.get(KEY).unwrap().unwrap(), b"other");
 }
+
+#[test]
+fn function_of_a_blocking_update_can_update_its_key() {
+    let (_cluster, space) = start(FEATURES);
+    let options = WriteOptions { timeout: Some(PATIENCE), ..WriteOptions::default() };
+    let value = space.update_with(KEY, &options, |old| match old {
+        None => space.update(KEY, |_| Some(b"inner".to_vec())),
+        Some(old) => Ok(Some([old, b" outer"].concat())),
+    });
+    assert_eq!(value.unwrap().unwrap(), b"inner outer");
+}
+
+#[test]
+fn blocking_and_unordered_calls_do_not_wait_for_other_callers() {
+    let (_cluster, space) = start(FEATURES);
+    let (ordered, late) = (space.asynchronous(), Some(10 * PATIENCE));
+    let options = WriteOptions { timeout: late, ..WriteOptions::default() };
+    for (writer, reader) in [(&space.namespace, &ordered), (&ordered, &ordered.unordered())] {
+        let mut unfinished = Box::pin(writer.put_with(KEY, b"v", &options));
+        let _ = (&mut unfinished).now_or_never();
+        block_on(reader.get(KEY)).unwrap();
+    }
+}

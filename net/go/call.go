@@ -106,6 +106,7 @@ func (c *call) run(original *request) error {
 
 // conclude prepares the client for the next write of a key, whose request has ended.
 func (c *call) conclude(r *request) {
+	c.report(r)
 	r.once.release()
 	if r.err != nil && r.repetition.cap != 0 {
 		c.client.floor.raise(r.repetition.cap)

@@ -26,6 +26,9 @@ const (
 // A Cursor is a position in a change feed, as text that all drivers and the command line accept.
 type Cursor string
 
+// MissingNodes returns the IDs of the nodes whose writes the reader may lack. See [AllowMissingNodes].
+func (c Cursor) MissingNodes() []uint32 { return wire.ParseExceptions(string(c)).Nodes() }
+
 // A Change is the latest state of one key. Changes can repeat and arrive out of order, so keep the greatest version of
 // each key, even if it is a delete.
 type Change struct {
@@ -44,13 +47,13 @@ type ChangePage struct {
 }
 
 // Changes iterates over the namespace's change feed from a cursor, or from a full copy if since is empty. The iteration
-// ends when its cursor covers every write that was acknowledged before it began. While a node has crashed, the cursor
-// does not advance.
+// ends when its cursor covers every write that was acknowledged before it began. While a node has crashed, the changes
+// arrive, but the cursor does not advance.
 //
 // Failed requests are repeated for 30 s, and an error then ends the iteration. If the error matches [ErrCursorInvalid],
 // discard all changes and begin a full copy.
 //
-// Changes accepts the options [Follow], [KeyPrefix] and [Timeout].
+// Changes accepts the options [Follow], [AllowMissingNodes], [KeyPrefix] and [Timeout].
 func (ns *Namespace) Changes(ctx context.Context, since Cursor, opts ...Option) iter.Seq2[ChangePage, error] {
 	o, err := applyOptions(forChanges, opts)
 	var watermark wire.Watermark
@@ -58,6 +61,9 @@ func (ns *Namespace) Changes(ctx context.Context, since Cursor, opts ...Option) 
 		if watermark, err = wire.ParseCursor(string(since), o.prefix); err != nil {
 			err = refusal(wire.BadRequest, err.Error())
 		}
+	}
+	if !o.allowsMissing {
+		watermark.Missing = wire.Exceptions{}
 	}
 	return func(yield func(ChangePage, error) bool) {
 		err := err
@@ -89,7 +95,7 @@ func (ns *Namespace) readFeed(ctx context.Context, reader *feed.Reader, o option
 		}
 	}()
 	var pinned *wire.Namespace
-	var reported uint64
+	var reported wire.Watermark
 	for {
 		// If lanes have to take turns, none may wait long.
 		wait := feedWait
@@ -102,6 +108,7 @@ func (ns *Namespace) readFeed(ctx context.Context, reader *feed.Reader, o option
 				break
 			}
 			f := &feedFetch{lane: lane, request: lane.Request, info: pinned}
+			f.request.AllowsMissing = o.allowsMissing
 			go func() {
 				ns.fetchChanges(ctx, f, wait, o.timeout)
 				fetched <- f
@@ -121,10 +128,10 @@ func (ns *Namespace) readFeed(ctx context.Context, reader *feed.Reader, o option
 			page.Changes[i] = Change{string(record.Key), record.Kind == wire.KindTombstone, newValue(record.Value)}
 		}
 		cursor, isLast := reader.Cursor(), !o.follow && reader.CaughtUp()
-		if len(page.Changes) == 0 && cursor.Timestamp == reported && !isLast {
+		if len(page.Changes) == 0 && cursor.Timestamp == reported.Timestamp && cursor.Missing == reported.Missing && !isLast {
 			continue
 		}
-		if reported = cursor.Timestamp; reported > 0 {
+		if reported = cursor; cursor.Timestamp > 0 {
 			page.Cursor = Cursor(wire.FormatCursor(cursor, o.prefix))
 		}
 		if !yield(page, nil) || isLast {
@@ -151,12 +158,17 @@ func (ns *Namespace) fetchChanges(ctx context.Context, f *feedFetch, wait, timeo
 			return changes.Append(b, namespace), checkLimit("prefix", len(changes.Prefix), conn.Server.KeySizeMax)
 		},
 		decode: func(body []byte, _ *cluster.Conn) (err error) {
-			f.reply, err = wire.DecodeChanges(body)
+			if changes.AllowsMissing {
+				f.reply, err = wire.DecodeChangesWithExceptions(body)
+			} else {
+				f.reply, err = wire.DecodeChanges(body)
+			}
 			return err
 		},
 		failed: func(status wire.Status) {
 			if status != wire.Busy && status != wire.RateLimited {
 				changes.Position = wire.Position{}
+				changes.WantPresent = changes.WantPresent && !f.lane.MayDeferPresent
 			}
 		},
 	}
@@ -169,7 +181,7 @@ func (ns *Namespace) fetchChanges(ctx context.Context, f *feedFetch, wait, timeo
 
 	// A server that has nothing new, but does not wait, must not be polled in a tight loop.
 	reply := &f.reply
-	isStalled := reply.End && len(reply.Records) == 0 && reply.Watermark.Timestamp <= changes.Since.Timestamp
+	isStalled := reply.End && len(reply.Records) == 0 && reply.Watermark.Reach() <= changes.Since.Reach()
 	if f.err == nil && isStalled && !changes.WantPresent {
 		ns.client.cluster.Sleep(ctx, started+feedPollPause-cluster.Now())
 	}

@@ -22,6 +22,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"sync"
 	"time"
@@ -58,6 +59,10 @@ type Config struct {
 	// RepeatWrites lets the client send an unconditional put or delete in an lww namespace to another replica if the
 	// first is slow or fails. The write can then take effect twice during its call, around another client's write.
 	RepeatWrites bool
+
+	// Logger receives warnings, lost and restored nodes, and at level Debug every request, without its key or value. The
+	// default is [slog.Default].
+	Logger *slog.Logger
 }
 
 // A Client is a pool of connections to one cluster. It is safe for concurrent use.
@@ -70,6 +75,7 @@ type Client struct {
 	latencies       latencies
 	floor           floor
 	writers         writers
+	counters        counters
 	turns           turns
 	warned          sync.Map // The names of the namespaces whose inexact conditions are logged.
 	rounds          sync.Pool
@@ -108,6 +114,7 @@ func (c *Config) forCluster() (cluster.Config, error) {
 		TLS:            c.TLS.Clone(),
 		ConnectTimeout: cmp.Or(c.ConnectTimeout, time.Second),
 		DataCentre:     c.DataCentre,
+		Logger:         c.Logger,
 	}
 	if c.Timeout < 0 || c.ConnectTimeout < 0 {
 		return settings, errors.New("invalid configuration: a timeout is negative")

@@ -44,7 +44,12 @@ func TestRealNodes(t *testing.T) {
 	run("cancelled readers", testCancelledReaders)
 	run("namespace created again", testNamespaceCreatedAgain)
 	run("TLS and users", testTLSAndUsers)
+	run("resumed scans", testResumedScans)
+	config := n.create(t, "config", "--changes", "1h")
+	must(config.Put(ctx, "k", nil))
+	copyAll(config, "")
 	run("pause and kill", testPauseAndKill)
+	t.Run("feed without a node", func(t *testing.T) { testFeedWithoutANode(t, n, config) })
 	n.client.Close()
 	noGoroutineRemains(t)
 }

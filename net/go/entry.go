@@ -66,10 +66,16 @@ type Entry struct {
 
 	// Context is opaque. A write with the option [WithContext] replaces the values that this read has seen.
 	Context []byte
+
+	// AsOf is a time up to which the entry reflects every acknowledged write, or zero if that is unknown.
+	AsOf time.Time
 }
 
 func newEntry(key string, reply wire.GetReply) Entry {
 	entry := Entry{Key: key, Context: reply.Context}
+	if reply.AsOf != 0 {
+		entry.AsOf = time.UnixMilli(wire.EpochUnixMs).Add(wire.SinceEpoch(reply.AsOf))
+	}
 	for reply.Count > 0 {
 		entry.Values = append(entry.Values, newValue(reply.Next()))
 	}

@@ -29,6 +29,9 @@ var (
 // ErrNotFound is returned as it is for a key that is absent, deleted or expired.
 var ErrNotFound = errors.New("annulus: key not found")
 
+// ErrDeleteKey is for the function of [Namespace.Update], which returns it to delete the key. No call fails with it.
+var ErrDeleteKey = errors.New("annulus: delete the key")
+
 // Causes that [errors.Is] finds in an [Error], in addition to its class.
 var (
 	// ErrSiblings reports several values where the caller expects one.

@@ -86,8 +86,12 @@ func (l *latencies) setDelay(f *flight) {
 
 // isTimed reports whether a late reply suggests that another replica would be faster.
 func (r *request) isTimed() bool {
+	return (r.message == nil || r.opcode == wire.OpScan) && !r.needsAll()
+}
+
+func (r *request) needsAll() bool {
 	const all = uint8(All)
-	return (r.message == nil || r.opcode == wire.OpScan) && r.op.Level != all && r.op.Primary != all && r.op.Durable != all
+	return r.op.Level == all || r.op.Primary == all || r.op.Durable == all
 }
 
 // substitute returns an acceptable connection to a replica that has no unanswered attempt of the request, or nil.
@@ -140,7 +144,7 @@ func (c *call) move(f *flight) {
 		if !slices.Contains(a.pending, f) {
 			return nil
 		}
-		return c.substitute(a.request, func(conn *cluster.Conn) bool { return !conn.IsStranded() && conn.HasRoom(len(f.Body)) })
+		return c.substitute(a.request, func(conn *cluster.Conn) bool { return !conn.IsStranded() && conn.HasRoom(&f.Attempt) })
 	}
 	if !slices.ContainsFunc(f.attempts, func(a attempt) bool { return target(a) != nil }) || !f.Withdraw() {
 		return

@@ -245,6 +245,10 @@ func (l *Lock) write(ctx context.Context, op wire.Op, expected Version) (Version
 		op.Flags |= wire.IfVersion
 	}
 	r := request{op: op, exactCall: "Lock"}
-	err := l.ns.execute(ctx, &r, 0)
+	timeout := l.ns.client.timeout
+	if op.Verb == wire.OpPut {
+		timeout = min(timeout, l.lease/2) // One lost request must not use up the lease.
+	}
+	err := l.ns.execute(ctx, &r, timeout)
 	return Version(r.written.Version), err
 }

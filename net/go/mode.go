@@ -4,7 +4,6 @@ package annulus
 
 import (
 	"fmt"
-	"log/slog"
 
 	"annulus.invalid/annulus/internal/wire"
 )
@@ -52,7 +51,7 @@ func (ns *Namespace) warnOfCondition() {
 	}
 	ns.hasWarned.Store(true)
 	if _, isKnown := ns.client.warned.LoadOrStore(ns.Name(), nil); !isKnown {
-		slog.Warn(fmt.Sprintf("annulus: conditions in namespace `%s` are not exact in a cluster, because its mode is %s; "+
+		ns.client.cluster.Logger().Warn(fmt.Sprintf("annulus: conditions in namespace `%s` are not exact in a cluster, because its mode is %s; "+
 			"use a linearizable namespace", ns.Name(), ns.Mode()))
 	}
 }

@@ -122,7 +122,7 @@ func (ns *Namespace) Add(ctx context.Context, key string, delta int64, opts ...O
 
 // Update reads a key, writes the value that change returns on the condition that the key is unchanged, and returns that
 // value. The key keeps its expiry time, unless an option sets one. In a cluster, Update is atomic only in a linearizable
-// namespace. A nil value is written as an empty value, and does not delete the key.
+// namespace. A nil value is written as an empty value. To delete the key, return [ErrDeleteKey].
 //
 // After a conflict, Update starts again, so change must be safe to call several times. If conflicts last until the
 // timeout, which is 10 s by default, the error matches [ErrConditionFalse]. An error from change is returned as it is.
@@ -163,7 +163,12 @@ func (ns *Namespace) Update(
 		}
 		lapse := time.AfterFunc(turnCallbackMax, pass)
 		op.Value, err = change(entry)
-		if lapse.Stop(); err != nil {
+		if lapse.Stop(); errors.Is(err, ErrDeleteKey) {
+			if len(entry.Values) == 0 {
+				return nil, nil
+			}
+			op.Verb, op.Flags, op.Value = wire.OpDelete, op.Flags&^wire.WithTTL, nil
+		} else if err != nil {
 			return nil, err
 		}
 		if _, err = ns.write(ctx, op, stepTimeout()); err == nil {

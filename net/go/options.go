@@ -26,6 +26,7 @@ const (
 	forUpdate
 	forBatch
 	forScan
+	forScanPages
 	forRange
 	forDeleteRange
 	forChanges
@@ -38,15 +39,18 @@ const (
 )
 
 type options struct {
-	op      wire.Op // The levels, flags and optional fields.
-	timeout time.Duration
-	scan    uint16 // Scan flags.
-	limit   int
-	prefix  string
-	follow  bool
-	wait    time.Duration
-	owner   string
-	invalid string // Why an option's argument is refused.
+	op                wire.Op // The levels, flags and optional fields.
+	timeout           time.Duration
+	scan              uint16 // Scan flags.
+	limit             int
+	prefix            string
+	follow            bool
+	allowsMissing     bool
+	pageSize          int
+	segment, segments uint64
+	wait              time.Duration
+	owner             string
+	invalid           string // Why an option's argument is refused.
 }
 
 func applyOptions(call use, opts []Option) (options, error) {
@@ -120,6 +124,11 @@ func MaxStaleness(d time.Duration) Option {
 	}}
 }
 
+// StaleOK makes a read that cannot meet its [MaxStaleness] return the freshest data instead of an error. See [Entry.AsOf].
+func StaleOK() Option {
+	return Option{"StaleOK", forGet | forOperation, func(o *options) { o.op.Flags |= wire.StaleOK }}
+}
+
 // millisecondsIn rounds a positive duration up.
 func millisecondsIn(d time.Duration) uint64 { return uint64((d-1)/time.Millisecond + 1) }
 
@@ -178,7 +187,7 @@ func Owner(text string) Option {
 
 // KeysOnly makes a scan or range omit the data of all values.
 func KeysOnly() Option {
-	return Option{"KeysOnly", forScan | forRange, func(o *options) { o.scan |= wire.ScanKeysOnly }}
+	return Option{"KeysOnly", forScan | forScanPages | forRange, func(o *options) { o.scan |= wire.ScanKeysOnly }}
 }
 
 // Reverse makes a range begin with the greatest item.
@@ -192,6 +201,28 @@ func Limit(count int) Option {
 		o.limit = count
 		o.require(count > 0, "the limit must be positive")
 	}}
+}
+
+// PageSize limits each page of [Namespace.ScanPages] to count keys, which must be positive.
+func PageSize(count int) Option {
+	return Option{"PageSize", forScanPages, func(o *options) {
+		o.pageSize = min(count, math.MaxInt32)
+		o.require(count > 0, "the page size must be positive")
+	}}
+}
+
+// Segment restricts a scan to one of count disjoint parts, which can run in parallel. The index counts from zero.
+func Segment(index, count int) Option {
+	return Option{"Segment", forScan | forScanPages, func(o *options) {
+		o.segment, o.segments = uint64(index), uint64(count)
+		o.require(index >= 0 && index < count && count <= math.MaxInt32, "the index of a segment must be from 0 to count-1")
+	}}
+}
+
+// AllowMissingNodes makes a feed continue, and end, without the writes that only a crashed or unreachable node may have.
+// [Cursor.MissingNodes] then names those nodes, and a reader that continues from the cursor receives their writes later.
+func AllowMissingNodes() Option {
+	return Option{"AllowMissingNodes", forChanges, func(o *options) { o.allowsMissing = true }}
 }
 
 // KeyPrefix restricts a feed to the keys, or the groups of items, that begin with prefix.

@@ -155,6 +155,7 @@ func (c *call) rejected(a attempt, f *flight) retry {
 		}
 		return retry{}
 	case status == wire.RateLimited:
+		c.client.counters.rateLimited.Add(1)
 		next.paid = false
 		return next
 	case status == wire.Busy && r.isLocalCondition():

@@ -46,6 +46,7 @@ type round struct {
 	unsent  []*flight
 	filling map[destination]*flight // The unsent batches that accept further entries.
 	serial  int
+	beganAt time.Duration
 	scratch []byte
 	single  request // The request of a call that is not a batch.
 }
@@ -63,6 +64,7 @@ func (c *call) begin() {
 	if c.round, _ = c.client.rounds.Get().(*round); c.round == nil {
 		c.round = &round{wake: make(chan struct{}, 1), filling: map[destination]*flight{}}
 	}
+	c.beganAt = cluster.Now()
 }
 
 func (c *call) end() {
@@ -99,6 +101,7 @@ func (c *call) add(r *request, conn *cluster.Conn) {
 	if len(f.attempts) == 0 {
 		c.serial++
 		f.Opcode, f.destination, f.serial = r.opcode, to, c.serial
+		f.Share = cluster.Share{Namespace: r.namespaceID(), Opcode: r.opcode, IsBatch: r.batched, NeedsAll: r.needsAll()}
 		c.unsent = append(c.unsent, f)
 	}
 	if a.capped {

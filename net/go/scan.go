@@ -19,7 +19,7 @@ const deletePageSize = 100
 // Scan iterates over all keys of the namespace, in no useful order. A scan is not a snapshot: a key that is written
 // meanwhile may or may not appear. An error ends the iteration.
 //
-// Scan accepts the options [KeysOnly], [Limit] and [Timeout].
+// Scan accepts the options [KeysOnly], [Limit], [Segment] and [Timeout]. [Namespace.ScanPages] can be resumed.
 func (ns *Namespace) Scan(ctx context.Context, opts ...Option) iter.Seq2[Entry, error] {
 	o, err := applyOptions(forScan, opts)
 	return func(yield func(Entry, error) bool) {
@@ -164,7 +164,17 @@ func (p *pager) firstToken(namespace uint32) uint64 {
 	if p.isRange() {
 		return p.ns.client.cluster.Token(namespace, p.group)
 	}
-	return max(p.token, wire.Tokens(namespace).First)
+	return max(p.token, p.tokens(namespace).First)
+}
+
+// tokens returns the range of the scan's segment.
+func (p *pager) tokens(namespace uint32) wire.TokenRange {
+	tokens, count := wire.Tokens(namespace), max(1, p.options.segments)
+	size := (tokens.Last - tokens.First + 1) / count
+	if tokens.First += p.options.segment * size; p.options.segment+1 < count {
+		tokens.Last = tokens.First + size - 1
+	}
+	return tokens
 }
 
 func (p *pager) encode(b []byte, server *wire.Server, namespace, countMax uint32) ([]byte, error) {
@@ -173,7 +183,7 @@ func (p *pager) encode(b []byte, server *wire.Server, namespace, countMax uint32
 		scan.Flags |= wire.ScanReads
 	}
 	if !p.isRange() {
-		scan.Tokens, scan.After = wire.TokenRange{First: p.firstToken(namespace), Last: wire.Tokens(namespace).Last}, p.after
+		scan.Tokens, scan.After = wire.TokenRange{First: p.firstToken(namespace), Last: p.tokens(namespace).Last}, p.after
 		return scan.Append(b, namespace), nil
 	}
 	if !server.Has(wire.FeatureItems) {

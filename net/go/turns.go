@@ -3,7 +3,7 @@
 package annulus
 
 import (
-	"slices"
+	"container/list"
 	"sync"
 	"time"
 
@@ -19,17 +19,17 @@ type turns struct {
 	mu sync.Mutex
 
 	// A key is present while an update has its turn. Closing a channel passes the turn to that waiter.
-	waiters map[turnKey][]chan struct{}
+	waiters map[turnKey]*list.List
 }
 
 // take waits for the key's earlier updates. Unless it fails, the caller must pass the turn on.
 func (t *turns) take(c *call, key turnKey) error {
-	granted := t.enqueue(key)
-	if granted == nil {
+	place := t.enqueue(key)
+	if place == nil {
 		return nil
 	}
-	cause := c.client.cluster.SleepOr(c.ctx, c.lastTry-cluster.Now(), granted)
-	if !t.withdraw(key, granted) {
+	cause := c.client.cluster.SleepOr(c.ctx, c.lastTry-cluster.Now(), place.Value.(chan struct{}))
+	if !t.withdraw(key, place) {
 		return nil
 	}
 	err := &Error{Class: ErrNotStarted, Err: cause}
@@ -41,30 +41,27 @@ func (t *turns) take(c *call, key turnKey) error {
 }
 
 // enqueue returns nil if the turn was free.
-func (t *turns) enqueue(key turnKey) (granted chan struct{}) {
+func (t *turns) enqueue(key turnKey) *list.Element {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	queue, isTaken := t.waiters[key]
-	if isTaken {
-		granted = make(chan struct{})
-		queue = append(queue, granted)
+	if queue := t.waiters[key]; queue != nil {
+		return queue.PushBack(make(chan struct{}))
 	} else if t.waiters == nil {
-		t.waiters = map[turnKey][]chan struct{}{}
+		t.waiters = map[turnKey]*list.List{}
 	}
-	t.waiters[key] = queue
-	return granted
+	t.waiters[key] = list.New()
+	return nil
 }
 
 // withdraw returns false if the waiter has received the turn.
-func (t *turns) withdraw(key turnKey, granted chan struct{}) bool {
+func (t *turns) withdraw(key turnKey, place *list.Element) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	select {
-	case <-granted:
+	case <-place.Value.(chan struct{}):
 		return false
 	default:
-		i := slices.Index(t.waiters[key], granted)
-		t.waiters[key] = slices.Delete(t.waiters[key], i, i+1)
+		t.waiters[key].Remove(place)
 		return true
 	}
 }
@@ -72,9 +69,8 @@ func (t *turns) withdraw(key turnKey, granted chan struct{}) bool {
 func (t *turns) pass(key turnKey) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if queue := t.waiters[key]; len(queue) > 0 {
-		close(queue[0])
-		t.waiters[key] = queue[1:]
+	if queue := t.waiters[key]; queue.Len() > 0 {
+		close(queue.Remove(queue.Front()).(chan struct{}))
 	} else {
 		delete(t.waiters, key)
 	}

@@ -91,7 +91,7 @@ DEFECTS = [
     ),
     Defect("unknown outcomes", "rule 30, distrust", "retry.go", "wire.Repeated) != 0", "TEXT || BROKEN"),
     Defect("modes", "rule 52, refuse", "mode.go", 'r.exactCall == ""', "TEXT || BROKEN"),
-    Defect("concurrent updates", "rule 35,", "turns.go", "if isTaken", "TEXT && !BROKEN"),
+    Defect("concurrent updates", "rule 35,", "turns.go", "place == nil", "TEXT || BROKEN"),
     Defect("increments", "rules 26 and 53,", "retry.go", "case status.Unknown():", "TEXT if BROKEN { return next }"),
     Defect("watches", "rule 54, deliver", "watch.go", "!w.hasRead", "TEXT || BROKEN"),
     Defect("locks", "rule 56, do not write", "lock.go", "|| l.owns(entry)", "TEXT || BROKEN"),

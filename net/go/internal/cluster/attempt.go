@@ -3,9 +3,9 @@
 package cluster
 
 import (
+	"container/list"
 	"context"
 	"fmt"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -23,6 +23,7 @@ type Attempt struct {
 	Delay      time.Duration // The attempt is late after this time. Zero if it never is.
 	Repeatable bool          // The attempt ends early if its node goes down.
 	Caps       Caps
+	Share      Share
 
 	// Wake is signalled when the attempt has ended or is late. It has a capacity of one, and attempts may share it.
 	Wake chan struct{}
@@ -35,6 +36,8 @@ type Attempt struct {
 	// Guarded by conn.mu until the attempt has ended.
 	id                                  uint32 // Zero until the request has a slot.
 	queuedAt, sentAt, lateAt, repliedAt time.Duration
+	share                               *shareState
+	place                               *list.Element // In the queue of the share.
 	result                              Result
 }
 
@@ -109,8 +112,7 @@ func (a *Attempt) Withdraw() bool {
 
 func (a *Attempt) dequeue(cause error) {
 	c := a.conn
-	c.queue = slices.DeleteFunc(c.queue, func(queued *Attempt) bool { return queued == a })
-	a.end(Result{Err: cause})
+	c.shares.end(a, cause)
 	c.admit(Now())
 }
 

@@ -5,10 +5,12 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"math/rand/v2"
 	"net"
@@ -36,6 +38,7 @@ type Config struct {
 	CAFile         *login.CAFile // If set, it provides the RootCAs of TLS.
 	ConnectTimeout time.Duration
 	DataCentre     string
+	Logger         *slog.Logger
 }
 
 // currentTLS returns the settings for a new connection, or nil.
@@ -69,7 +72,8 @@ type Cluster struct {
 	listedAt   uint64             // The map version of namespaces.
 	conns      map[*Conn]struct{} // Including retired ones.
 	changed    chan struct{}      // Closed and replaced when waiting calls should choose again.
-	lastError  error              // Why a node last went down.
+	counts     Counts
+	lastError  error // Why a node last went down.
 }
 
 // Connect tries the login's addresses until one answers, repeatedly for as long as patience allows.
@@ -123,6 +127,29 @@ func (c *Cluster) Close() {
 		conn.Fail(ErrClosed)
 	}
 	c.tasks.Wait()
+}
+
+// Logger returns the configured logger, or the present default.
+func (c *Cluster) Logger() *slog.Logger { return cmp.Or(c.config.Logger, slog.Default()) }
+
+// Counts describes the connections.
+type Counts struct {
+	Opened, ConnectFailures uint64
+	Open, NodesDown         int
+}
+
+// Counts returns the present numbers.
+func (c *Cluster) Counts() Counts {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	counts := c.counts
+	counts.Open = len(c.conns)
+	for _, node := range c.ring.Load().nodes {
+		if node.isDown() {
+			counts.NodesDown++
+		}
+	}
+	return counts
 }
 
 // Namespace looks up a name in the latest list of namespaces.

@@ -61,11 +61,10 @@ type Conn struct {
 	counter     uint32
 	watches     watches
 	outstanding int           // Without the watches.
-	bytes       int64         // Of the outstanding requests.
 	promptCount int           // The outstanding requests other than CHANGES, which may wait for records.
 	promptSince time.Duration // When promptCount last rose from zero.
 	window      int
-	queue       []*Attempt // Waiting for room in the window.
+	shares      shares
 	clock       serverClock
 	watchdog    watchdog
 }
@@ -73,6 +72,7 @@ type Conn struct {
 // A slot describes an outstanding request. It stays in use until the reply arrives, even if the call has ended.
 type slot struct {
 	attempt  *Attempt // Nil if nobody waits for the reply.
+	share    *shareState
 	used     bool
 	late     bool
 	stranded bool
@@ -117,7 +117,7 @@ func (c *Conn) release(s *slot, result Result) {
 		c.promptCount--
 	}
 	c.outstanding--
-	c.bytes -= s.size
+	c.shares.count(s.share, -1, s.size)
 }
 
 func (c *Conn) handshake(request wire.HelloRequest) (*wire.Hello, error) {
@@ -165,7 +165,7 @@ func failureOf(frame wire.Frame) error {
 }
 
 func (c *Conn) setWindow(window uint32) {
-	c.window = int(max(1, min(window, c.Server.InFlightMax, slotMask)))
+	c.window = int(max(1, min(window, c.inFlightMax())))
 }
 
 // Send queues an attempt without blocking.
@@ -180,31 +180,11 @@ func (c *Conn) Send(a *Attempt) {
 	now := Now()
 	a.queuedAt, a.lateAt = now, now+a.Delay
 	c.checkAt(min(c.checkLate(a, now), now+tick), now)
-	if (len(c.queue) == 0 && c.hasRoom(len(a.Body))) || wire.IsWatch(a.Opcode, a.Body) {
+	a.share = c.share(a.Share)
+	if (a.share.queue.Len() == 0 && c.hasRoom(a.share, len(a.Body))) || wire.IsWatch(a.Opcode, a.Body) {
 		c.start(a, now)
 	} else {
-		c.queue = append(c.queue, a)
-	}
-}
-
-// HasRoom reports whether a request of this size would be sent at once.
-func (c *Conn) HasRoom(size int) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return len(c.queue) == 0 && c.hasRoom(size)
-}
-
-func (c *Conn) hasRoom(size int) bool {
-	return c.outstanding == 0 ||
-		(c.outstanding < c.window && c.bytes+int64(wire.HeaderSize+size) <= int64(c.Server.InFlightBytesMax))
-}
-
-// admit starts the queued attempts for which there is room.
-func (c *Conn) admit(now time.Duration) {
-	for len(c.queue) > 0 && c.hasRoom(len(c.queue[0].Body)) {
-		a := c.queue[0]
-		c.queue[0], c.queue = nil, c.queue[1:]
-		c.start(a, now)
+		c.shares.push(a)
 	}
 }
 
@@ -214,13 +194,13 @@ func (c *Conn) start(a *Attempt, now time.Duration) {
 	} else {
 		a.sentAt = now
 		a.setCaps()
-		s := c.appendRequest(a.Opcode, a.Body, now, min(remaining, remainingMax))
+		s := c.appendRequest(a.share, a.Opcode, a.Body, now, min(remaining, remainingMax))
 		s.attempt, a.id = a, s.id
 	}
 }
 
 // takeSlot counts a request against the window.
-func (c *Conn) takeSlot(opcode wire.Opcode, bodySize int, now time.Duration) *slot {
+func (c *Conn) takeSlot(share *shareState, opcode wire.Opcode, bodySize int, now time.Duration) *slot {
 	if len(c.free) == 0 {
 		c.slots = append(c.slots, slot{})
 		c.free = append(c.free, uint32(len(c.slots)))
@@ -229,7 +209,7 @@ func (c *Conn) takeSlot(opcode wire.Opcode, bodySize int, now time.Duration) *sl
 	c.free = c.free[:len(c.free)-1]
 	c.counter++
 	s := &c.slots[number-1]
-	*s = slot{id: c.counter<<16 | number, size: int64(wire.HeaderSize + bodySize)}
+	*s = slot{share: share, id: c.counter<<16 | number, size: int64(wire.HeaderSize + bodySize)}
 	if c.outstanding == 0 {
 		c.watchdog.quietSince = now
 	}
@@ -239,15 +219,15 @@ func (c *Conn) takeSlot(opcode wire.Opcode, bodySize int, now time.Duration) *sl
 		}
 	}
 	c.outstanding++
-	c.bytes += s.size
+	c.shares.count(share, 1, s.size)
 	return s
 }
 
-func (c *Conn) appendRequest(opcode wire.Opcode, body []byte, now, remaining time.Duration) (s *slot) {
+func (c *Conn) appendRequest(share *shareState, opcode wire.Opcode, body []byte, now, remaining time.Duration) (s *slot) {
 	if wire.IsWatch(opcode, body) {
 		s = c.watches.add()
 	} else {
-		s = c.takeSlot(opcode, len(body), now)
+		s = c.takeSlot(share, opcode, len(body), now)
 	}
 	header := wire.Header{ID: s.id, Time: uint32(remaining.Microseconds()), Opcode: opcode}
 	if c.Server.Has(wire.FeatureMap) {
@@ -372,10 +352,9 @@ func (c *Conn) stopSending(cause error) {
 			c.release(s, Result{Err: cause})
 		}
 	}
-	for _, a := range c.queue {
-		a.end(Result{Err: cause})
+	for a := range c.shares.waiting() {
+		c.shares.end(a, cause)
 	}
-	c.queue = nil
 }
 
 // closeIfDrained ends readLoop, which then calls Fail.

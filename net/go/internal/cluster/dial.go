@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"net"
 	"syscall"
 	"time"
 
@@ -63,11 +64,15 @@ func (c *Cluster) denial() (denial *wire.Failure) {
 	return denial
 }
 
-// open connects to an address and exchanges HELLO.
-func (c *Cluster) open(ctx context.Context, address string, shard uint32, lists wire.Lists) (*Conn, *wire.Hello, error) {
+// open connects to an address and exchanges HELLO. An ip replaces the lookup of the host name, which TLS still verifies.
+func (c *Cluster) open(ctx context.Context, address, ip string, shard uint32, lists wire.Lists) (*Conn, *wire.Hello, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.config.ConnectTimeout)
 	defer cancel()
-	socket, err := c.config.Dial(ctx, "tcp", address)
+	target := address
+	if _, port, err := net.SplitHostPort(address); err == nil && ip != "" {
+		target = net.JoinHostPort(ip, port)
+	}
+	socket, err := c.config.Dial(ctx, "tcp", target)
 	if err == context.DeadlineExceeded {
 		return nil, nil, cannotConnect(address, err)
 	} else if err != nil {
@@ -130,6 +135,7 @@ func (c *Cluster) install(conn *Conn, hello *wire.Hello) {
 		return
 	}
 	conn.Node = node
+	c.counts.Opened++
 	c.conns[conn] = struct{}{}
 	node.setConn(hello.Shard, conn)
 	c.spawn(conn.readLoop)
@@ -180,7 +186,7 @@ func (c *Cluster) dialGiven(ctx context.Context, first int) error {
 }
 
 func (c *Cluster) dialAddress(ctx context.Context, address string) error {
-	conn, hello, err := c.open(ctx, address, wire.AnyShard, wire.AllLists)
+	conn, hello, err := c.open(ctx, address, "", wire.AnyShard, wire.AllLists)
 	if err != nil {
 		return err
 	}
@@ -215,15 +221,19 @@ func (c *Cluster) startDial(node *Node, shard uint32) {
 	})
 }
 
-// dialNode makes one attempt to connect. Failures alternate between the advertised and the given address.
+// dialNode makes one attempt to connect. Failures alternate between the advertised and the given address, and
+// every second attempt uses the reported IP address.
 func (c *Cluster) dialNode(node *Node, shard uint32) {
 	c.mu.Lock()
 	address, useGiven, usedLogin := node.address, node.useGiven, c.login
-	if useGiven {
+	var ip string
+	if node.useIP {
+		ip = node.ip
+	} else if useGiven {
 		address = node.givenAddress
 	}
 	c.mu.Unlock()
-	conn, hello, err := c.open(c.ctx, address, shard, 0)
+	conn, hello, err := c.open(c.ctx, address, ip, shard, 0)
 	if err == nil && (hello.Node != node.id || (shard != wire.AnyShard && hello.Shard != shard)) {
 		conn.socket.Close()
 		err = fmt.Errorf("cannot connect to node %d: %s is shard %d of node %d", node.id, address, hello.Shard, hello.Node)
@@ -234,10 +244,16 @@ func (c *Cluster) dialNode(node *Node, shard uint32) {
 	}
 	node.refusing.Store(errors.Is(err, syscall.ECONNREFUSED) || asDenial(err) != nil)
 	c.mu.Lock()
-	node.unreachable, node.useGiven = true, !useGiven && node.givenAddress != "" && node.givenAddress != node.address
+	c.counts.ConnectFailures++
+	node.unreachable, node.useIP = true, node.ip != ip
+	if ip == "" {
+		node.useGiven = !useGiven && node.givenAddress != "" && node.givenAddress != node.address
+	}
 	switch {
 	case c.login != usedLogin:
-	case !useGiven:
+	case ip != "" && !IsRefusal(err):
+		err = join(node.dialError, err)
+	case ip != "" || !useGiven:
 		if node.dialError = err; !node.useGiven {
 			node.givenError = nil
 		}
@@ -257,7 +273,12 @@ func (c *Cluster) markFailed(node *Node, cause error) {
 	c.lastError = cause
 	if !node.reconnecting {
 		node.reconnecting = true
-		c.spawn(func() { c.reconnect(node) })
+		c.spawn(func() {
+			c.Logger().Warn("annulus: node is down", "node", node.id, "error", cause)
+			if c.reconnect(node); !node.failed.Load() {
+				c.Logger().Info("annulus: node is up", "node", node.id)
+			}
+		})
 	}
 	c.mu.Unlock()
 	c.failOver(node)

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"time"
 
 	"annulus.invalid/annulus/internal/wire"
@@ -81,9 +82,13 @@ func checkDataCentre(name string, hello *wire.Hello) error {
 	return &wire.Failure{Status: wire.BadRequest, Message: message}
 }
 
-func (n *Node) setAddress(address string) {
+func (n *Node) setAddress(listed string) {
+	address, ip, _ := strings.Cut(listed, " ")
 	if n.address != address {
-		n.address, n.useGiven = address, false
+		n.address, n.useGiven, n.ip, n.useIP = address, false, "", false
+	}
+	if ip != "" && ip != n.ip && n.unreachable {
+		n.ip, n.useIP = ip, true
 	}
 }
 
@@ -225,7 +230,11 @@ func (c *Cluster) discoverNodes() {
 			c.dialGiven(c.ctx, round)
 		case hasUnreachable:
 			if conn, err := c.Pick(c.ctx, &Route{}, Now()+2*c.config.ConnectTimeout); err == nil {
-				conn.fetch(wire.ListNodes)
+				lists := wire.ListNodes
+				if conn.Server.Has(wire.FeatureIPs) {
+					lists |= wire.ListIPs
+				}
+				conn.fetch(lists)
 			}
 		default:
 			select {

@@ -33,6 +33,8 @@ type Node struct {
 	address      string // As advertised.
 	givenAddress string // One from the application at which the node has answered, or empty.
 	useGiven     bool
+	ip           string // Where another node has last reached it, in case DNS is outdated; or empty.
+	useIP        bool
 	dialing      map[uint32]bool // By shard.
 	reconnecting bool
 	unreachable  bool // The last attempt to connect has failed.

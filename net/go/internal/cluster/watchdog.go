@@ -5,7 +5,6 @@ package cluster
 import (
 	"context"
 	"fmt"
-	"slices"
 	"time"
 
 	"annulus.invalid/annulus/internal/wire"
@@ -92,9 +91,9 @@ func (c *Conn) check() {
 		case w.probedAt == 0 && now-w.quietSince < delay:
 			next = min(next, w.quietSince+delay)
 		case w.probedAt == 0:
-			w.probedAt, w.pinged = now, c.outstanding < c.window && !c.retired.Load()
+			w.probedAt, w.pinged = now, (c.outstanding < c.window || c.hasRoom(c.share(pingShare), 0)) && !c.retired.Load()
 			if w.pinged {
-				c.appendRequest(wire.OpPing, nil, now, silenceMax)
+				c.appendRequest(c.share(pingShare), wire.OpPing, nil, now, silenceMax)
 			}
 		case now-w.probedAt >= silenceMax-delay && (w.pinged || !isAwaited):
 			isDead = true
@@ -103,7 +102,7 @@ func (c *Conn) check() {
 			c.setSilent(true)
 		}
 		// Deadlines that are close together share a check, which takes longer with each queued attempt.
-		pause := time.Millisecond + time.Duration(len(c.queue))*4*time.Microsecond
+		pause := time.Millisecond + time.Duration(c.shares.queued)*4*time.Microsecond
 		c.checkAt(max(next, now+min(pause, tick/5)), now)
 	}
 	c.mu.Unlock()
@@ -129,18 +128,16 @@ func (c *Conn) expire(now time.Duration, failOver bool) (next time.Duration, isA
 			next, isAwaited = min(next, c.checkLate(s.attempt, now)), true
 		}
 	}
-	c.queue = slices.DeleteFunc(c.queue, func(a *Attempt) bool {
+	for a := range c.shares.waiting() {
 		switch {
 		case a.Deadline <= now:
-			a.end(Result{Err: context.DeadlineExceeded})
+			c.shares.end(a, context.DeadlineExceeded)
 		case failOver:
-			a.end(Result{Err: c.Node.downError()})
+			c.shares.end(a, c.Node.downError())
 		default:
 			next = min(next, c.checkLate(a, now))
-			return false
 		}
-		return true
-	})
+	}
 	c.admit(now)
 	return next, isAwaited
 }

@@ -19,8 +19,14 @@ type Lane struct {
 	// Request is the lane's next request. Its Ranges are empty until the caller sets them for the first request.
 	Request wire.Changes
 
-	pass   wire.Watermark
-	inPass bool
+	// MayDeferPresent allows the caller to clear WantPresent after a failure. That flag needs every node, so all lanes
+	// then deliver one pass of records first.
+	MayDeferPresent bool
+
+	lacksPresent bool
+	hasEndedPass bool
+	pass         wire.Watermark
+	inPass       bool
 }
 
 // A Reader hands out lanes, and takes them back with their replies.
@@ -28,11 +34,14 @@ type Reader struct {
 	idle    []*Lane // Without a request in flight, longest waiting first.
 	busy    []*Lane // All others.
 	present uint64
+	leftOut []uint32 // The nodes that present may not cover.
+
+	defersPresent bool
 }
 
 // NewReader continues after since, or begins a full copy if since is zero. CaughtUp requires wantPresent.
 func NewReader(since wire.Watermark, prefix string, wantPresent bool) *Reader {
-	lane := &Lane{Request: wire.Changes{Since: since, Prefix: prefix, WantPresent: wantPresent}}
+	lane := &Lane{Request: wire.Changes{Since: since, Prefix: prefix}, lacksPresent: wantPresent}
 	return &Reader{idle: []*Lane{lane}}
 }
 
@@ -48,6 +57,8 @@ func (r *Reader) Take() *Lane {
 	for i, lane := range r.idle {
 		if !slices.ContainsFunc(r.busy, lane.canMerge) {
 			r.idle, r.busy = slices.Delete(r.idle, i, i+1), append(r.busy, lane)
+			lane.MayDeferPresent = lane.lacksPresent && slices.ContainsFunc(r.lanes(), func(l *Lane) bool { return !l.hasEndedPass })
+			lane.Request.WantPresent = lane.lacksPresent && !(r.defersPresent && lane.MayDeferPresent)
 			return lane
 		}
 	}
@@ -60,9 +71,14 @@ func (r *Reader) Advance(lane *Lane, request wire.Changes, reply *wire.ChangesRe
 		return wire.ErrMalformed
 	}
 	r.present = max(r.present, reply.Present)
+	if request.WantPresent {
+		r.leftOut = append(r.leftOut, reply.Watermark.Missing.Nodes()...)
+	} else if lane.lacksPresent {
+		r.defersPresent = true
+	}
 	if request.Since == (wire.Watermark{}) {
 		request.Since = reply.Watermark
-		request.Since.Timestamp = 0
+		request.Since.Timestamp, request.Since.Missing = 0, wire.Exceptions{}
 	}
 	r.busy = slices.DeleteFunc(r.busy, func(l *Lane) bool { return l == lane })
 	served, unserved := *lane, *lane
@@ -81,8 +97,9 @@ func (l *Lane) advance(reply *wire.ChangesReply) {
 	} else if l.pass = l.pass.Min(reply.Watermark); !next.Position.SameList(reply.Position) {
 		next.Position = wire.Position{}
 	}
+	l.lacksPresent, l.hasEndedPass = l.lacksPresent && !next.WantPresent, l.hasEndedPass || reply.End
 	// The copy lets go of the page.
-	l.inPass, next.WantPresent, next.From, next.After = !reply.End, false, reply.Next, slices.Clone(reply.After)
+	l.inPass, next.From, next.After = !reply.End, reply.Next, slices.Clone(reply.After)
 	if reply.End {
 		next.Since, next.From, next.After = l.pass, 0, nil
 	}
@@ -111,6 +128,7 @@ func (l *Lane) canMerge(other *Lane) bool {
 // merge undoes the divisions that failovers and partition moves cause. It joins adjacent ranges to keep requests small.
 func (l *Lane) merge(other *Lane) {
 	to, from := &l.Request, &other.Request
+	l.lacksPresent = l.lacksPresent || other.lacksPresent
 	all := slices.Concat(to.Ranges, from.Ranges)
 	slices.SortFunc(all, func(a, b wire.TokenRange) int { return cmp.Compare(a.First, b.First) })
 	to.Ranges = all[:1]
@@ -131,13 +149,15 @@ func (r *Reader) Cursor() wire.Watermark {
 	for _, lane := range lanes {
 		cursor = cursor.Min(lane.Request.Since)
 	}
+	cursor.Missing = wire.NewExceptions(cursor.Reach(), cursor.Missing.Nodes(), r.leftOut)
 	return cursor
 }
 
 // CaughtUp reports whether the cursor covers every write that was acknowledged before the first request.
 func (r *Reader) CaughtUp() bool {
-	return !slices.ContainsFunc(r.lanes(), func(l *Lane) bool { return l.Request.WantPresent }) &&
-		r.Cursor().Timestamp >= max(r.present, 1)
+	return !slices.ContainsFunc(r.lanes(), func(l *Lane) bool {
+		return l.lacksPresent || l.Request.Since.Timestamp == 0 || l.Request.Since.Reach() < r.present
+	})
 }
 
 // subtract returns the tokens of from that are not in removed. All three lists are ascending and disjoint.

@@ -15,7 +15,8 @@ func FormatCursor(w Watermark, prefix string) string {
 	b := append(le.AppendUint64(nil, w.Timestamp), w.Cluster[:]...)
 	b = le.AppendUint32(le.AppendUint64(le.AppendUint64(b, w.Feed), w.Generation), w.Namespace)
 	b = le.AppendUint32(b, Checksum([]byte(prefix)))
-	return fmt.Sprintf("%x-%x", w.Timestamp, le.AppendUint32(b, Checksum(b))[8:])
+	b = le.AppendUint32(b, Checksum(b))[8:]
+	return fmt.Sprintf("%x-%x%s", w.Timestamp, b, formatExceptions(w, b))
 }
 
 // ParseCursor decodes a cursor, and checks that a reader of the given prefix may use it.
@@ -28,7 +29,10 @@ func ParseCursor(text, prefix string) (Watermark, error) {
 		return Watermark{}, errors.New("invalid cursor: expected the unchanged text of a cursor from a feed")
 	}
 	d := decoder{rest: b[8:]}
-	w := Watermark{[16]byte(d.fixed(16)), d.u64(), d.u64(), timestamp, d.u32()}
+	w := Watermark{[16]byte(d.fixed(16)), d.u64(), d.u64(), timestamp, d.u32(), ParseExceptions(text)}
+	if second+formatExceptions(w, b[8:]) != rest {
+		w.Missing = Exceptions{} // The reader then only receives some records again.
+	}
 	prefixChecksum, bytes := d.u32(), []byte(prefix)
 	for size := range len(prefix) + 1 {
 		if Checksum(bytes[:size]) == prefixChecksum {

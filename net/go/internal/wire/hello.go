@@ -32,6 +32,8 @@ const (
 	FeatureHedge
 	FeatureAdd
 	FeatureWatch
+	FeatureShares
+	FeatureIPs
 
 	AllFeatures Features = 1<<iota - 1
 )
@@ -48,6 +50,9 @@ const (
 
 	AllLists Lists = 1<<iota - 1
 )
+
+// ListIPs adds the IP addresses of host names to ListNodes. It requires FeatureIPs.
+const ListIPs Lists = 16
 
 // HelloRequest is the body of a HELLO request.
 type HelloRequest struct {
@@ -111,7 +116,7 @@ type Replica struct{ Node, Shard uint32 }
 // Node is an entry in the list of nodes.
 type Node struct {
 	ID         uint32
-	Address    string
+	Address    string // With ListIPs, a space and an IP address can follow.
 	DataCentre string
 }
 

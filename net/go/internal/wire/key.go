@@ -16,6 +16,7 @@ const (
 	WithTTL     = 1 << 6
 	WithContext = 1 << 7
 	WithOnce    = 1 << 8
+	StaleOK     = 1 << 10
 	NoContext   = 1 << 11
 	Repeated    = 1 << 12
 	Direct      = 1 << 13
@@ -130,6 +131,7 @@ func (d *decoder) value() Value {
 
 // GetReply is the body of a reply to GET. The values stay encoded, so that decoding allocates nothing.
 type GetReply struct {
+	AsOf    uint64
 	Count   int
 	Context []byte
 	values  []byte
@@ -146,11 +148,11 @@ func (g *GetReply) Next() Value {
 // DecodeGet decodes the reply to a GET without a trace.
 func DecodeGet(body []byte) (GetReply, error) {
 	d := decoder{rest: body}
-	d.u64() // as_of
+	asOf := d.u64()
 	count, contextSize := d.u16(), d.u16()
 	d.take(2) // Counts of responding nodes.
 	d.require(d.u16() == 0)
-	reply := GetReply{Count: int(count), values: d.rest}
+	reply := GetReply{AsOf: asOf, Count: int(count), values: d.rest}
 	for i := 0; i < reply.Count && !d.bad; i++ {
 		d.value()
 	}

@@ -87,10 +87,15 @@ type Watermark struct {
 	Generation uint64
 	Timestamp  uint64
 	Namespace  uint32
+	Missing    Exceptions
 }
+
+// Reach returns the timestamp up to which the reader has the writes of the nodes that are not missing.
+func (w Watermark) Reach() uint64 { return max(w.Timestamp, w.Missing.Timestamp) }
 
 // Min returns the watermark that both w and other have reached.
 func (w Watermark) Min(other Watermark) Watermark {
+	w.Missing = NewExceptions(min(w.Reach(), other.Reach()), w.Missing.Nodes(), other.Missing.Nodes())
 	w.Timestamp, w.Generation = min(w.Timestamp, other.Timestamp), min(w.Generation, other.Generation)
 	return w
 }
@@ -108,14 +113,15 @@ func (p Position) SameList(other Position) bool {
 
 // Changes is the body of a CHANGES request.
 type Changes struct {
-	WaitMs      uint32
-	WantPresent bool
-	Since       Watermark
-	Position    Position
-	From        uint64
-	Ranges      []TokenRange
-	Prefix      string
-	After       []byte
+	WaitMs        uint32
+	WantPresent   bool
+	AllowsMissing bool
+	Since         Watermark
+	Position      Position
+	From          uint64
+	Ranges        []TokenRange
+	Prefix        string
+	After         []byte
 }
 
 // Append encodes the request.
@@ -124,9 +130,13 @@ func (c *Changes) Append(b []byte, namespace uint32) []byte {
 	if c.WantPresent {
 		flags = 1
 	}
+	after := c.After
+	if c.AllowsMissing {
+		flags, after = flags|4, append(c.Since.Missing.append(nil), after...)
+	}
 	b = le.AppendUint32(le.AppendUint32(le.AppendUint32(b, namespace), c.WaitMs), 0)
 	b = le.AppendUint16(le.AppendUint16(b, flags), uint16(len(c.Ranges)))
-	b = le.AppendUint32(le.AppendUint16(le.AppendUint16(b, uint16(len(c.Prefix))), uint16(len(c.After))), 0)
+	b = le.AppendUint32(le.AppendUint16(le.AppendUint16(b, uint16(len(c.Prefix))), uint16(len(after))), 0)
 	b = append(b, c.Since.Cluster[:]...)
 	for _, field := range []uint64{c.Since.Feed, c.Since.Generation, c.Since.Timestamp, uint64(c.Since.Namespace)} {
 		b = le.AppendUint64(b, field)
@@ -136,7 +146,7 @@ func (c *Changes) Append(b []byte, namespace uint32) []byte {
 	for _, r := range c.Ranges {
 		b = le.AppendUint64(le.AppendUint64(b, r.First), r.Last)
 	}
-	return append(append(b, c.Prefix...), c.After...)
+	return append(append(b, c.Prefix...), after...)
 }
 
 // ChangesReply is the body of a CHANGES reply.
@@ -151,7 +161,7 @@ type ChangesReply struct {
 // DecodeChanges decodes a CHANGES reply.
 func DecodeChanges(body []byte) (ChangesReply, error) {
 	d := &decoder{rest: body}
-	reply := ChangesReply{Watermark: Watermark{[16]byte(d.fixed(16)), d.u64(), d.u64(), d.u64(), d.u32()}}
+	reply := ChangesReply{Watermark: Watermark{[16]byte(d.fixed(16)), d.u64(), d.u64(), d.u64(), d.u32(), Exceptions{}}}
 	d.require(d.u32() == 0)
 	reply.Position, reply.Present = Position{d.u32(), d.u32(), d.u64(), d.u64()}, d.u64()
 	d.u32() // slowest_node

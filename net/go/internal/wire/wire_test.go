@@ -84,7 +84,7 @@ func TestRequestsMatchTheVectors(t *testing.T) {
 			CountMax: 1, Flags: ScanRange | ScanReverse, After: Selection(64, "room:7", "09:00", "11:00"),
 		}).Append(nil, items),
 		"changes": (&Changes{
-			WaitMs: 500, Since: Watermark{testCluster, 0xfeed, 5, timestamp + 7, 1}, Ranges: []TokenRange{Tokens(1)}, Prefix: "user:",
+			WaitMs: 500, Since: Watermark{testCluster, 0xfeed, 5, timestamp + 7, 1, Exceptions{}}, Ranges: []TokenRange{Tokens(1)}, Prefix: "user:",
 		}).Append(nil, 1),
 		"add":   op(Op{Verb: OpPut, Flags: Add | WithTTL, TTL: 60_000, Key: "stock", Value: le.AppendUint64(nil, 1<<64-2)}),
 		"watch": AppendWatch(nil, 1, 500, Version{timestamp + 6, 6, 1}, "user:1"),
@@ -133,7 +133,7 @@ func TestRepliesMatchTheVectors(t *testing.T) {
 	record.Key = []byte(ItemKey("room:7", "10:00"))
 	equal(t, "range", must(DecodePage(body("range"))), Page{false, Token(items, "room:7", 0x5eed), record.Key, []Record{record}})
 	equal(t, "changes", must(DecodeChanges(body("changes"))), ChangesReply{
-		Watermark: Watermark{testCluster, 0xfeed, 5, timestamp + 8, 1},
+		Watermark: Watermark{testCluster, 0xfeed, 5, timestamp + 8, 1, Exceptions{}},
 		Position:  Position{1, 0, 1<<32 | 1, 16},
 		Unserved:  []TokenRange{{0x3f << 56, 1<<62 - 1}},
 		Page:      Page{true, 0, []byte{}, []Record{{Value{version8, 0, []byte{}}, KindTombstone, []byte("user:1")}}},
@@ -199,7 +199,7 @@ func TestReaderRefusesInvalidSlicesWithinBoundedMemory(t *testing.T) {
 }
 
 func TestCursorIsBoundToItsPrefixAndChecksum(t *testing.T) {
-	w := Watermark{testCluster, 2, 3, timestamp, 5}
+	w := Watermark{testCluster, 2, 3, timestamp, 5, Exceptions{}}
 	text := FormatCursor(w, "us")
 	equal(t, "same prefix", must(ParseCursor(text, "us")), w)
 	equal(t, "longer prefix, with exceptions", must(ParseCursor(text+"-1-2-3", "user")), w)
@@ -238,6 +238,8 @@ func FuzzDecoders(f *testing.F) {
 		}
 		DecodeFailure(Busy, body)
 		DecodeClockReport(body)
+		DecodeChangesWithExceptions(body)
+		ParseExceptions(string(body))
 		ParseCursor(string(body), "")
 		if group, item, ok := SplitItemKey(string(body)); ok && ItemKey(group, item) != string(body) {
 			t.Errorf("the key %q is split into %q and %q", body, group, item)

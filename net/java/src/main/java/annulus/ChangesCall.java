@@ -12,15 +12,19 @@ import java.nio.ByteBuffer;
 import java.util.ArrayList;
 import java.util.List;
 
-/** Requests one page of a lane. Nothing changes the lane until the call has ended. */
+/** Requests one page of a lane. Nothing else changes the lane until the call has ended. */
 final class ChangesCall extends Call<Lane.Reply> {
     private static final int WAIT_MS = 1000;
+    private static final int PRESENT = 1;
+    private static final int EXCEPTIONS = 4;
     /** Added to the timeout, because the server may wait for changes, and up to 3 s before a full copy. */
     private static final long SERVER_WAIT = 4 * Loop.SECOND;
 
     final Lane lane;
     final long startedAt = Loop.time();
 
+    /** Whether a retry omits the request for {@code present}. */
+    boolean mayDeferPresent;
     private final FeedOptions options;
     private final int pageSize;
     private Position position;
@@ -60,20 +64,28 @@ final class ChangesCall extends Call<Lane.Reply> {
         Checks.require(lane.spans != null || options.since == null || options.since.covers(options.prefix),
                 "the cursor was issued for another prefix");
         List<Span> spans = spans();
-        ByteBuffer body = Wire.buffer(104 + 16 * spans.size() + options.prefix.length + lane.after.length)
-                .putInt(binding.id()).putInt(WAIT_MS).putInt(pageSize).putShort((short) (lane.needsPresent ? 1 : 0))
+        int afterSize = lane.after.length + (options.allowsMissingNodes ? MissingNodes.SIZE : 0);
+        int flags = (lane.needsPresent && !lane.defersPresent ? PRESENT : 0)
+                | (options.allowsMissingNodes ? EXCEPTIONS : 0);
+        ByteBuffer body = Wire.buffer(104 + 16 * spans.size() + options.prefix.length + afterSize)
+                .putInt(binding.id()).putInt(WAIT_MS).putInt(pageSize).putShort((short) flags)
                 .putShort((short) spans.size()).putShort((short) options.prefix.length)
-                .putShort((short) lane.after.length).putInt(0);
+                .putShort((short) afterSize).putInt(0);
         lane.since.encode(body);
         body.putInt(position.node()).putInt(position.shard()).putLong(position.ring()).putLong(position.offset())
                 .putLong(lane.from);
         spans.forEach(span -> body.putLong(span.first()).putLong(span.last()));
-        return body.put(options.prefix).put(lane.after).array();
+        body.put(options.prefix);
+        if (options.allowsMissingNodes) {
+            lane.since.missing().encode(body);
+        }
+        return body.put(lane.after).array();
     }
 
     @Override
     protected Object decode(int status, Reader reply) {
-        Watermark watermark = Watermark.decode(reply);
+        MissingNodes missing = options.allowsMissingNodes ? MissingNodes.decode(reply) : MissingNodes.NONE;
+        Watermark watermark = Watermark.decode(reply).with(missing);
         Position next = new Position(reply.i32(), reply.i32(), reply.i64(), reply.i64());
         long present = reply.i64();
         reply.skip(4);
@@ -95,5 +107,6 @@ final class ChangesCall extends Call<Lane.Reply> {
     @Override
     protected void beforeRetry(Status status) {
         position = keepsPosition(status) ? position : Position.ZERO;
+        lane.defersPresent |= mayDeferPresent && !keepsPosition(status);
     }
 }

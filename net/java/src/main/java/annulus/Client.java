@@ -1,5 +1,6 @@
 package annulus;
 
+import annulus.internal.AdminCall;
 import annulus.internal.CaFile;
 import annulus.internal.Catalog;
 import annulus.internal.Engine;
@@ -66,6 +67,27 @@ public final class Client implements AutoCloseable {
     public CompletableFuture<Namespace> namespaceAsync(String name) {
         Objects.requireNonNull(name, "name");
         return engine.namespace(name, timeout).thenApply(entry -> handle(name, entry));
+    }
+
+    /** Calls {@link #admin(String, String, Duration)} with the client's timeout. */
+    public String admin(String command, String arguments) {
+        return admin(command, arguments, Duration.ofNanos(timeout));
+    }
+
+    /** Runs a command of the admin protocol, such as {@code ns.list}. The arguments and the result are JSON. */
+    public String admin(String command, String arguments, Duration time) {
+        return engine.await(() -> adminAsync(command, arguments, time), true);
+    }
+
+    /** Starts {@link #admin(String, String, Duration)}. */
+    public CompletableFuture<String> adminAsync(String command, String arguments, Duration time) {
+        return engine.submit(new AdminCall(Checks.utf8(command, "command"), Checks.utf8(arguments, "arguments"),
+                Checks.timeout(time)));
+    }
+
+    /** Returns the present values of the client's counters. */
+    public ClientMetrics metrics() {
+        return new ClientMetrics(engine.reports().read());
     }
 
     /**

@@ -4,6 +4,8 @@ import annulus.internal.Reader;
 import annulus.internal.Wire;
 import java.nio.ByteBuffer;
 import java.util.HexFormat;
+import java.util.List;
+import java.util.stream.Stream;
 import java.util.zip.CRC32C;
 
 /** A position in a change feed. Store it as {@linkplain #toString text}, which all drivers accept. */
@@ -38,7 +40,36 @@ public final class Cursor {
         if (timestamp == 0 || !cursor.digits().equalsIgnoreCase(parts[1])) {
             throw new IllegalArgumentException("invalid cursor: the checksum is wrong");
         }
-        return cursor;
+        return parts.length < 3 ? cursor : cursor.withSuffix("-" + parts[2]);
+    }
+
+    /** Returns the nodes whose writes the reader may lack. See {@link FeedOptions#allowMissingNodes}. */
+    public List<Integer> missingNodes() {
+        return watermark.missing().ids();
+    }
+
+    /** Ignores text that it cannot verify. The reader then only receives some changes again. */
+    private Cursor withSuffix(String text) {
+        if (!text.matches("-[0-9a-f]{1,16}-\\d{1,9}(\\.\\d{1,9}){0,7}-[0-9a-f]{8}")) {
+            return this;
+        }
+        String[] parts = text.split("-");
+        List<Integer> ids = Stream.of(parts[2].split("\\.")).map(Integer::valueOf).toList();
+        MissingNodes missing = MissingNodes.of(Long.parseUnsignedLong(parts[1], 16), ids, List.of());
+        Cursor cursor = new Cursor(watermark.with(missing), prefixChecksum);
+        return cursor.suffix().equals(text) ? cursor : this;
+    }
+
+    private String suffix() {
+        if (missingNodes().isEmpty()) {
+            return "";
+        }
+        String text = "-" + Long.toHexString(watermark.reach()) + "-"
+                + String.join(".", missingNodes().stream().map(Integer::toUnsignedString).toList());
+        CRC32C crc = new CRC32C();
+        crc.update(HexFormat.of().parseHex(digits()));
+        crc.update(Checks.utf8(text, "cursor"));
+        return text + "-" + HexFormat.of().toHexDigits((int) crc.getValue());
     }
 
     /** Returns the {@linkplain Version#timestamp timestamp} up to which the reader has every key's last write. */
@@ -83,6 +114,6 @@ public final class Cursor {
     /** Returns the text that {@link #parse} accepts. */
     @Override
     public String toString() {
-        return Long.toHexString(watermark.timestamp()) + "-" + digits();
+        return Long.toHexString(watermark.timestamp()) + "-" + digits() + suffix();
     }
 }

@@ -1,5 +1,8 @@
 package annulus;
 
+import annulus.internal.Wire;
+import java.time.Instant;
+import java.time.temporal.ChronoUnit;
 import java.util.List;
 import java.util.Optional;
 
@@ -8,8 +11,10 @@ public final class Entry {
     private final Key key;
     private final List<Value> values;
     private final byte[] context;
+    private final long asOf;
 
-    Entry(Key key, List<Value> values, byte[] context) {
+    Entry(Key key, List<Value> values, byte[] context, long asOf) {
+        this.asOf = asOf;
         this.key = key;
         this.values = values;
         this.context = context;
@@ -41,6 +46,12 @@ public final class Entry {
     /** Returns the context with which a write {@linkplain WriteOptions#context replaces} these values. */
     public byte[] context() {
         return context.clone();
+    }
+
+    /** Returns a time up to which the entry reflects every acknowledged write, unless that is unknown. */
+    public Optional<Instant> asOf() {
+        return asOf == 0 ? Optional.empty()
+                : Optional.of(Instant.ofEpochMilli(Wire.EPOCH_MS).plus(asOf >>> 12, ChronoUnit.MICROS));
     }
 
     @Override

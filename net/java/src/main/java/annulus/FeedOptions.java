@@ -9,13 +9,15 @@ public final class FeedOptions {
     final Cursor since;
     final byte[] prefix;
     final boolean endsWhenCaughtUp;
+    final boolean allowsMissingNodes;
 
     /** Creates the options of a feed that begins with a full copy, and then follows all changes. */
     public FeedOptions() {
-        this(null, Wire.EMPTY, false);
+        this(null, Wire.EMPTY, false, false);
     }
 
-    private FeedOptions(Cursor since, byte[] prefix, boolean endsWhenCaughtUp) {
+    private FeedOptions(Cursor since, byte[] prefix, boolean endsWhenCaughtUp, boolean allowsMissingNodes) {
+        this.allowsMissingNodes = allowsMissingNodes;
         this.since = since;
         this.prefix = prefix;
         this.endsWhenCaughtUp = endsWhenCaughtUp;
@@ -23,12 +25,13 @@ public final class FeedOptions {
 
     /** Continues from a cursor, which must have been issued for the same prefix or a shorter one. */
     public FeedOptions since(Cursor cursor) {
-        return new FeedOptions(Objects.requireNonNull(cursor, "cursor"), prefix, endsWhenCaughtUp);
+        return new FeedOptions(Objects.requireNonNull(cursor, "cursor"), prefix, endsWhenCaughtUp, allowsMissingNodes);
     }
 
     /** Keeps the keys, or the groups of ordered items, that begin with a prefix. */
     public FeedOptions prefix(byte[] bytes) {
-        return new FeedOptions(since, Objects.requireNonNull(bytes, "prefix").clone(), endsWhenCaughtUp);
+        return new FeedOptions(since, Objects.requireNonNull(bytes, "prefix").clone(), endsWhenCaughtUp,
+                allowsMissingNodes);
     }
 
     /** Keeps the keys, or the groups of ordered items, that begin with a prefix in UTF-8. */
@@ -36,8 +39,19 @@ public final class FeedOptions {
         return prefix(Checks.utf8(text, "prefix"));
     }
 
-    /** Ends after all writes that were acknowledged before the first page. This fails while a node has crashed. */
+    /**
+     * Ends after all writes that were acknowledged before the first page. While a node has crashed, the changes arrive,
+     * but the feed then fails instead of ending.
+     */
     public FeedOptions untilCaughtUp() {
-        return new FeedOptions(since, prefix, true);
+        return new FeedOptions(since, prefix, true, allowsMissingNodes);
+    }
+
+    /**
+     * Continues, and ends, without the writes that only a crashed or unreachable node may have. The cursor then names
+     * {@linkplain Cursor#missingNodes those nodes}, and a reader that continues from it receives their writes later.
+     */
+    public FeedOptions allowMissingNodes() {
+        return new FeedOptions(since, prefix, endsWhenCaughtUp, true);
     }
 }

@@ -28,6 +28,10 @@ final class FeedReader implements PageSource<FeedPage> {
     private CompletableFuture<FeedPage> waiter;
     private Binding binding;
     private long present;
+    /** The nodes that {@link #present} may not cover. */
+    private final Set<Integer> leftOut = new HashSet<>();
+    /** A request has failed. {@code present} needs every node, so all lanes then deliver one pass of records first. */
+    private boolean defersPresent;
     private boolean hasEnded;
 
     private record Arrival(ChangesCall call, Lane.Reply reply, Throwable error) { }
@@ -35,7 +39,9 @@ final class FeedReader implements PageSource<FeedPage> {
     FeedReader(Namespace namespace, FeedOptions options) {
         this.namespace = namespace;
         this.options = options;
-        lanes.add(new Lane(options.since == null ? Watermark.ZERO : options.since.watermark, options.endsWhenCaughtUp));
+        Watermark since = options.since == null ? Watermark.ZERO : options.since.watermark;
+        since = options.allowsMissingNodes ? since : since.with(MissingNodes.NONE);
+        lanes.add(new Lane(since, options.endsWhenCaughtUp));
     }
 
     @Override
@@ -88,6 +94,8 @@ final class FeedReader implements PageSource<FeedPage> {
             if (lanes.stream().noneMatch(other -> other.isBusy && lane.canMerge(other))) {
                 int pageSize = Math.max(16 << 10, Math.min(1 << 20, BUFFER_SIZE / lanes.size()));
                 ChangesCall call = new ChangesCall(namespace, options, lane, pageSize);
+                call.mayDeferPresent = lane.needsPresent && lanes.stream().anyMatch(other -> !other.hasEndedPass);
+                lane.defersPresent = defersPresent && call.mayDeferPresent;
                 call.pin(binding);
                 call.delay(lane.failingSince < 0 ? 0 : 100 * Loop.MS);
                 lane.isBusy = true;
@@ -113,6 +121,7 @@ final class FeedReader implements PageSource<FeedPage> {
         boolean repeats = false;
         synchronized (this) {
             running.remove(arrival.call);
+            defersPresent |= lane.defersPresent || arrival.error != null;
             if (arrival.error instanceof NotStartedException error) {
                 lane.position = ChangesCall.keepsPosition(error.status()) ? lane.position : Lane.Position.ZERO;
                 lane.failingSince = lane.failingSince < 0 ? arrival.call.startedAt : lane.failingSince;
@@ -151,13 +160,17 @@ final class FeedReader implements PageSource<FeedPage> {
 
     private FeedPage advance(ChangesCall call, Lane.Reply reply) {
         binding = call.binding();
+        if (call.lane.needsPresent && !call.lane.defersPresent) {
+            leftOut.addAll(reply.watermark().missing().ids());
+        }
         lanes.remove(call.lane);
         lanes.addAll(call.lane.advance(reply));
         present = Long.compareUnsigned(reply.present(), present) > 0 ? reply.present() : present;
         Watermark lowest = lanes.stream().map(lane -> lane.since).reduce(Watermark::min).orElseThrow();
         boolean isValid = lowest.timestamp() != 0;
-        hasEnded = options.endsWhenCaughtUp && isValid && Long.compareUnsigned(lowest.timestamp(), present) >= 0
-                && lanes.stream().noneMatch(lane -> lane.needsPresent);
+        hasEnded = options.endsWhenCaughtUp && isValid && lanes.stream()
+                .allMatch(lane -> !lane.needsPresent && Long.compareUnsigned(lane.since.reach(), present) >= 0);
+        lowest = lowest.with(MissingNodes.of(lowest.reach(), lowest.missing().ids(), leftOut));
         List<Change> changes = reply.page().rows().stream().map(row -> new Change(row.key(), row.value().version(),
                 row.kind() == Replies.VALUE ? Optional.of(row.value()) : Optional.empty())).toList();
         return new FeedPage(changes, isValid ? Optional.of(new Cursor(lowest, options.prefix)) : Optional.empty());

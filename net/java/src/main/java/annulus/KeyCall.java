@@ -23,10 +23,12 @@ final class KeyCall<T> extends Call<T> {
     private static final int TTL = 1 << 6;
     private static final int CONTEXT = 1 << 7;
     private static final int ONCE = 1 << 8;
+    private static final int STALE_OK = 1 << 10;
     private static final int NO_CONTEXT = 1 << 11;
     private static final int ADD = 1 << 15;
 
-    private final Operation operation;
+    private Operation operation;
+    private final Namespace.Extras extras;
     private final Level level;
     private final Function<Object, T> conversion;
 
@@ -34,6 +36,7 @@ final class KeyCall<T> extends Call<T> {
         super(operation.verb(), namespace.entry, timeout, now + timeout);
         this.operation = operation;
         this.conversion = conversion;
+        extras = namespace.extras;
         level = operation.verb() == Wire.GET ? namespace.readLevel : namespace.writeLevel;
         if (isAdd()) {
             omitsIdempotencyKey = true;
@@ -102,8 +105,10 @@ final class KeyCall<T> extends Call<T> {
             Checks.feature(server, Hello.ADD, "add");
             flags |= ADD;
         }
+        int stalenessMs = operation.verb() == Wire.GET ? extras.stalenessMs() : 0;
+        flags |= stalenessMs > 0 && extras.acceptsStale() ? STALE_OK : 0;
         ByteBuffer body = Wire.buffer(size).putInt(binding.id()).putInt(level.code | operation.verb() << 24)
-                .putInt(flags | key.length << 16).putInt(value.length);
+                .putInt(flags | key.length << 16).putInt(stalenessMs > 0 ? stalenessMs : value.length);
         if ((flags & IF_VERSION) != 0) {
             body.putLong(options.version.timestamp()).putLong(options.version.sequence())
                     .putInt(options.version.origin());
@@ -154,6 +159,13 @@ final class KeyCall<T> extends Call<T> {
     @Override
     protected T toResult(Object answer) {
         return conversion.apply(answer);
+    }
+
+    @Override
+    protected void onEnd() {
+        if (operation.value().length > 0) {
+            operation = new Operation(operation.verb(), operation.key(), Wire.EMPTY, operation.options());
+        }
     }
 
     @Override

@@ -4,6 +4,7 @@ import static annulus.internal.Loop.MS;
 
 import annulus.internal.Engine;
 import annulus.internal.Loop;
+import annulus.internal.Scope;
 import java.util.concurrent.CompletableFuture;
 
 /** A lock that renews itself until it is closed or lost. It is thread-safe, and belongs to no thread. */
@@ -24,8 +25,8 @@ public final class KeyLock implements AutoCloseable {
         this.renewedAt = renewedAt;
         engine = claim.namespace.engine;
         token = version.timestamp();
-        renewals = new Sequence<>(engine);
-        expiry = new Sequence<>(engine);
+        renewals = new Sequence<>(engine, Scope.BACKGROUND);
+        expiry = new Sequence<>(engine, Scope.BACKGROUND);
     }
 
     /**
@@ -51,11 +52,11 @@ public final class KeyLock implements AutoCloseable {
     /** Releases the lock. This also succeeds if the lock is lost or closed. After an error, the TTL frees the key. */
     @Override
     public void close() {
-        CompletableFuture<Void> release = closeAsync();
+        end();
         // Interrupting the holder is a usual way to stop it, and must not fail the release.
         boolean isInterrupted = Thread.interrupted();
         try {
-            engine.await(() -> release, true);
+            engine.await(this::closeAsync, true);
         } finally {
             if (isInterrupted) {
                 Thread.currentThread().interrupt();

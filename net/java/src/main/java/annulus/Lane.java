@@ -17,6 +17,9 @@ final class Lane {
     long from;
     byte[] after = Wire.EMPTY;
     boolean needsPresent;
+    /** Whether the current request omits the flag although the lane needs it. */
+    boolean defersPresent;
+    boolean hasEndedPass;
     /** Whether a request is in flight, or its reply waits for the application. */
     boolean isBusy;
     /** When the lane's requests began to fail, or a negative number. */
@@ -51,7 +54,8 @@ final class Lane {
             since = reply.watermark.withoutTimestamp();
         }
         List<Lane> lanes = divide(reply.unserved, Position.ZERO);
-        needsPresent = false;
+        needsPresent &= defersPresent;
+        hasEndedPass |= reply.page.isLast();
         if (pass == null) {
             pass = reply.watermark;
             position = reply.position;
@@ -78,6 +82,7 @@ final class Lane {
             lane.from = from;
             lane.after = after;
             lane.pass = pass;
+            lane.hasEndedPass = hasEndedPass;
             lanes.add(lane);
         }
         return lanes;

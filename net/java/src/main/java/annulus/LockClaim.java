@@ -3,6 +3,8 @@ package annulus;
 import static annulus.internal.Loop.MS;
 
 import annulus.internal.Call;
+import annulus.internal.Loop;
+import annulus.internal.Wire;
 import java.io.ByteArrayOutputStream;
 import java.nio.charset.StandardCharsets;
 import java.security.SecureRandom;
@@ -91,7 +93,10 @@ final class LockClaim {
     }
 
     private <T> Call<T> call(Operation operation, Function<Object, T> conversion) {
-        Call<T> call = namespace.newCall(operation, conversion, Call.Order.NONE);
+        // One lost request must not use up the lease.
+        long timeout = operation.verb() == Wire.PUT ? Math.min(namespace.timeout, lease / 2) : namespace.timeout;
+        Call<T> call = new KeyCall<>(namespace, operation, conversion, timeout, Loop.time());
+        call.orderBy(key, Call.Order.NONE);
         call.requireLinearizable("lock");
         return call;
     }

@@ -5,10 +5,13 @@ import annulus.internal.Call.Order;
 import annulus.internal.Catalog;
 import annulus.internal.Engine;
 import annulus.internal.Loop;
+import annulus.internal.Scope;
 import annulus.internal.Wire;
 import java.time.Duration;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
@@ -33,10 +36,20 @@ public final class Namespace {
     final Level readLevel;
     final Level writeLevel;
 
+    final Extras extras;
     private final String name;
+
+    /** The settings that few handles change. A {@code stalenessMs} of 0 is no limit. */
+    record Extras(int stalenessMs, boolean acceptsStale, boolean isOrdered) { }
 
     Namespace(Engine engine, String name, Catalog.Entry entry, long timeout, long updateTimeout, Level readLevel,
             Level writeLevel) {
+        this(engine, name, entry, timeout, updateTimeout, readLevel, writeLevel, new Extras(0, false, true));
+    }
+
+    private Namespace(Engine engine, String name, Catalog.Entry entry, long timeout, long updateTimeout,
+            Level readLevel, Level writeLevel, Extras extras) {
+        this.extras = extras;
         this.engine = engine;
         this.name = name;
         this.entry = entry;
@@ -63,17 +76,40 @@ public final class Namespace {
 
     /** Returns a handle with another timeout for each call, page and {@link #update}. */
     public Namespace withTimeout(Duration time) {
-        return new Namespace(engine, name, entry, Checks.timeout(time), Checks.timeout(time), readLevel, writeLevel);
+        long nanoseconds = Checks.timeout(time);
+        return new Namespace(engine, name, entry, nanoseconds, nanoseconds, readLevel, writeLevel, extras);
     }
 
     /** Returns a handle that reads keys and ranges at another consistency level. */
     public Namespace withReadLevel(Level level) {
-        return new Namespace(engine, name, entry, timeout, updateTimeout, level, writeLevel);
+        return new Namespace(engine, name, entry, timeout, updateTimeout, level, writeLevel, extras);
     }
 
     /** Returns a handle that writes at another consistency level. */
     public Namespace withWriteLevel(Level level) {
-        return new Namespace(engine, name, entry, timeout, updateTimeout, readLevel, level);
+        return new Namespace(engine, name, entry, timeout, updateTimeout, readLevel, level, extras);
+    }
+
+    /** Returns a handle whose reads of keys fail unless they reflect every write that is older than this time. */
+    public Namespace withMaxStaleness(Duration time) {
+        if (Objects.requireNonNull(time, "time").isNegative() || time.isZero()) {
+            throw new IllegalArgumentException("invalid staleness " + time + ": expected a positive duration");
+        }
+        int millis = (int) Math.min((Checks.timeout(time) - 1) / Loop.MS + 1, Integer.MAX_VALUE);
+        return with(new Extras(millis, extras.acceptsStale, extras.isOrdered));
+    }
+
+    /** Returns a handle whose reads return the freshest data if they cannot meet {@link #withMaxStaleness}. */
+    public Namespace withStaleOk() {
+        return with(new Extras(extras.stalenessMs, true, extras.isOrdered));
+    }
+
+    /**
+     * Returns a handle whose calls neither wait for the client's other calls on their key nor delay them. Use it if
+     * asynchronous callers share keys, and each waits for a call before it starts the next.
+     */
+    public Namespace unordered() {
+        return with(new Extras(extras.stalenessMs, extras.acceptsStale, false));
     }
 
     /**
@@ -157,16 +193,23 @@ public final class Namespace {
      * @throws ConditionFailedException if conflicts persist until the {@linkplain Client.Builder#updateTimeout timeout}
      */
     public Optional<byte[]> update(Key key, Function<Entry, byte[]> function) {
-        Objects.requireNonNull(key, "key");
-        Objects.requireNonNull(function, "function");
-        return new Update(this, key, function).run();
+        return update(key, function, WriteOptions.NONE);
+    }
+
+    /** Calls {@link #update(Key, Function)}, but gives the new value the expiry of the options, if they have one. */
+    public Optional<byte[]> update(Key key, Function<Entry, byte[]> function, WriteOptions options) {
+        return new Update(this, key, function, options).run();
     }
 
     /** Starts {@link #update}. The function runs as a callback, and must not wait for other calls on the same key. */
     public CompletableFuture<Optional<byte[]>> updateAsync(Key key, Function<Entry, byte[]> function) {
-        Objects.requireNonNull(key, "key");
-        Objects.requireNonNull(function, "function");
-        return new Update(this, key, function).start();
+        return updateAsync(key, function, WriteOptions.NONE);
+    }
+
+    /** Starts {@link #update(Key, Function, WriteOptions)}. */
+    public CompletableFuture<Optional<byte[]>> updateAsync(Key key, Function<Entry, byte[]> function,
+            WriteOptions options) {
+        return new Update(this, key, function, options).start();
     }
 
     /** Calls {@link #add(Key, long, WriteOptions)} with the namespace's default TTL. */
@@ -213,7 +256,10 @@ public final class Namespace {
      */
     public KeyLock lock(Key key, LockOptions options) {
         engine.beforeBlocking();
-        CompletableFuture<KeyLock> future = lockAsync(key, options);
+        return Scope.blocking(() -> awaitLock(lockAsync(key, options)));
+    }
+
+    private static KeyLock awaitLock(CompletableFuture<KeyLock> future) {
         try {
             return Engine.resultOf(future, false);
         } catch (NotStartedException error) {
@@ -232,7 +278,7 @@ public final class Namespace {
     /** Executes a batch within one timeout, and returns the outcomes in the order of the operations. */
     public List<Outcome> execute(Batch batch) {
         Objects.requireNonNull(batch, "batch");
-        return engine.await(() -> executeAsync(batch), batch.hasWrites());
+        return engine.await(() -> execute(batch, null, Order.WAIT), batch.hasWrites());
     }
 
     /** Starts {@link #execute}. */
@@ -243,7 +289,16 @@ public final class Namespace {
 
     /** Returns all entries of the namespace, in no useful order. A scan is not a snapshot. */
     public Pages scan() {
-        return new Pages(engine, new Scanner(this, null, false));
+        return scan(new ScanOptions());
+    }
+
+    /**
+     * Returns a part of the entries, or continues an earlier scan.
+     *
+     * @throws IllegalArgumentException if the position is not from a scan of this namespace and segment
+     */
+    public Pages scan(ScanOptions options) {
+        return new Pages(engine, new Scanner(this, Objects.requireNonNull(options, "options")));
     }
 
     /** Returns the items of a range in order. A range is not a snapshot. */
@@ -281,6 +336,10 @@ public final class Namespace {
 
     /** With a {@code binding}, the batch does not follow a namespace that is created again. */
     CompletableFuture<List<Outcome>> execute(Batch batch, Binding binding) {
+        return execute(batch, binding, Order.HOLD);
+    }
+
+    private CompletableFuture<List<Outcome>> execute(Batch batch, Binding binding, Order order) {
         if (batch.size() == 0) {
             return CompletableFuture.completedFuture(List.of());
         }
@@ -288,11 +347,16 @@ public final class Namespace {
         Outcome[] outcomes = new Outcome[batch.size()];
         AtomicInteger missing = new AtomicInteger(outcomes.length);
         List<KeyCall<Object>> calls = new ArrayList<>(outcomes.length);
+        // The entries on one key keep their order in any case.
+        Map<Key, Order> orders = new HashMap<>();
+        if (order(order) != Order.HOLD) {
+            batch.operations.forEach(it -> orders.merge(it.key(), order(order), (first, second) -> Order.HOLD));
+        }
         long now = Loop.time();
         for (Operation operation : batch.operations) {
             int index = calls.size();
             KeyCall<Object> call = new KeyCall<>(this, operation, Function.identity(), timeout, now);
-            call.orderBy(operation.key(), Order.HOLD);
+            call.orderBy(operation.key(), orders.getOrDefault(operation.key(), Order.HOLD));
             call.pin(binding);
             Futures.partOf(result, call.future).whenComplete((value, error) -> {
                 outcomes[index] = new Outcome(error == null ? value : error);
@@ -306,6 +370,14 @@ public final class Namespace {
         return result;
     }
 
+    Order order(Order usual) {
+        return extras.isOrdered ? usual : Order.NONE;
+    }
+
+    private Namespace with(Extras changed) {
+        return new Namespace(engine, name, entry, timeout, updateTimeout, readLevel, writeLevel, changed);
+    }
+
     private <T> T call(Operation operation, Function<Object, T> conversion) {
         Order order = Update.isCalledBack(entry, operation.key()) ? Order.NONE : Order.WAIT;
         return engine.await(() -> start(operation, conversion, order), operation.verb() != Wire.GET);
@@ -317,7 +389,7 @@ public final class Namespace {
 
     <T> KeyCall<T> newCall(Operation operation, Function<Object, T> conversion, Order order) {
         KeyCall<T> call = new KeyCall<>(this, operation, conversion, timeout, Loop.time());
-        call.orderBy(operation.key(), order);
+        call.orderBy(operation.key(), order(order));
         return call;
     }
 }

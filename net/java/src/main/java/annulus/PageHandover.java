@@ -45,7 +45,8 @@ final class PageHandover<P> {
         }
     }
 
-    private boolean isPageLeft() {
+    /** Returns whether the application has not received the last page that was requested. */
+    synchronized boolean isPageLeft() {
         return offered != null
                 && (!fetched.isDone() || !fetched.isCompletedExceptionally() && !offered.holds(fetched.join()));
     }

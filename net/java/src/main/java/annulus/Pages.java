@@ -17,9 +17,9 @@ import java.util.stream.StreamSupport;
 public final class Pages implements Iterable<Entry> {
     private final Engine engine;
     private final PageHandover<List<Entry>> handover;
+    private final Scanner scanner;
+    private Iterator<Entry> page = Collections.emptyIterator();
     private final Iterator<Entry> iterator = new Iterator<>() {
-        private Iterator<Entry> page = Collections.emptyIterator();
-
         @Override
         public boolean hasNext() {
             while (!page.hasNext() && hasMore()) {
@@ -37,6 +37,7 @@ public final class Pages implements Iterable<Entry> {
 
     Pages(Engine engine, Scanner scanner) {
         this.engine = engine;
+        this.scanner = scanner;
         handover = new PageHandover<>(scanner);
     }
 
@@ -53,6 +54,16 @@ public final class Pages implements Iterable<Entry> {
     /** Starts {@link #nextPage}. The previous page must have arrived. */
     public CompletableFuture<List<Entry>> nextPageAsync() {
         return handover.next();
+    }
+
+    /**
+     * Returns opaque text, which can contain a key, from which {@link ScanOptions#from} continues this scan. If the
+     * iterator is within a page, that page is read again.
+     *
+     * @throws IllegalStateException if these are the pages of a range
+     */
+    public String position() {
+        return page.hasNext() || handover.isPageLeft() ? scanner.positionBeforePage() : scanner.positionAfterPage();
     }
 
     /** Returns the iterator over the remaining entries. It blocks while it fetches a page. */

@@ -25,7 +25,7 @@ final class Replies {
     }
 
     static Entry entry(Key key, Reader body) {
-        body.skip(8);
+        long asOf = body.i64();
         int count = body.u16();
         int contextSize = body.u16();
         body.skip(2);
@@ -40,7 +40,7 @@ final class Replies {
         }
         byte[] context = body.bytes(contextSize);
         body.finish();
-        return new Entry(key, List.of(values), context);
+        return new Entry(key, List.of(values), context, asOf);
     }
 
     static WriteResult written(Reader body) {

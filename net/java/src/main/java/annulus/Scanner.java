@@ -8,8 +8,11 @@ import annulus.internal.Reader;
 import annulus.internal.Wire;
 import java.nio.ByteBuffer;
 import java.util.ArrayList;
+import java.util.HexFormat;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.regex.Matcher;
+import java.util.regex.Pattern;
 
 /** Fetches the pages of a scan or a range, one at a time (rule 41). A failed page leaves the place unchanged. */
 final class Scanner implements PageSource<List<Entry>> {
@@ -18,10 +21,15 @@ final class Scanner implements PageSource<List<Entry>> {
     private static final int RANGE = 32;
     private static final int REVERSE = 64;
     private static final int DELETE_PAGE_COUNT = 100;
+    private static final String END = "end";
+    private static final Pattern POSITION = Pattern.compile("([0-9a-f]{1,8})-([0-9a-f]{1,16})-([0-9a-f]*)-[0-9a-f]+");
 
     private final Namespace handle;
     private final boolean isForDelete;
+    private final ScanOptions options;
     private volatile Place place;
+    /** Where the last page that was requested begins. */
+    private volatile Place pageStart;
 
     /** Where the next page begins. A scan has no {@code range}, and the first page has no {@code binding}. */
     record Place(Binding binding, Range range, long token, byte[] after, boolean isEnd) { }
@@ -32,6 +40,44 @@ final class Scanner implements PageSource<List<Entry>> {
         this.handle = handle;
         this.isForDelete = isForDelete;
         place = new Place(null, range, 0, Wire.EMPTY, range != null && range.isEmpty());
+        options = new ScanOptions();
+    }
+
+    Scanner(Namespace handle, ScanOptions options) {
+        this.handle = handle;
+        this.options = options;
+        isForDelete = false;
+        place = new Place(null, null, 0, Wire.EMPTY, options.position.equals(END));
+        Matcher parts = POSITION.matcher(options.position);
+        if (parts.matches()) {
+            place = new Place(handle.entry.withId(Integer.parseUnsignedInt(parts.group(1), 16)), null,
+                    Long.parseUnsignedLong(parts.group(2), 16), HexFormat.of().parseHex(parts.group(3)), false);
+        }
+        if (!textOf(place).equals(options.position)) {
+            throw new IllegalArgumentException(
+                    "invalid position: expected one from a scan of this namespace and segment");
+        }
+    }
+
+    String positionBeforePage() {
+        return textOf(pageStart);
+    }
+
+    String positionAfterPage() {
+        return textOf(place);
+    }
+
+    /** The text ends with a hash under the cluster's seed, which ties it to its cluster, namespace and segment. */
+    private String textOf(Place at) {
+        if (at.range != null) {
+            throw new IllegalStateException("a range has no position; continue it with a new bound");
+        }
+        if (at.isEnd || at.binding == null) {
+            return at.isEnd ? END : "";
+        }
+        String text = String.format("%x-%x-%s", at.binding.id(), at.token, HexFormat.of().formatHex(at.after));
+        byte[] scope = Checks.utf8(text + " " + handle.name() + " " + options.segment + "/" + options.segments, "name");
+        return text + "-" + Long.toHexString(Wire.token(0, scope, 0, scope.length, handle.engine.hashSeed()));
     }
 
     @Override
@@ -41,6 +87,7 @@ final class Scanner implements PageSource<List<Entry>> {
 
     @Override
     public CompletableFuture<List<Entry>> fetch() {
+        pageStart = place;
         return handle.engine.submit(new PageCall());
     }
 
@@ -76,15 +123,17 @@ final class Scanner implements PageSource<List<Entry>> {
         }
 
         private long first() {
-            return start.binding == null ? Wire.firstToken(binding.id()) : start.token;
+            return start.binding == null ? options.firstToken(binding.id()) : start.token;
         }
 
         @Override
         protected byte[] encode(Hello server) {
             Checks.items(binding, server);
-            int flags = (isForDelete ? KEYS_ONLY : 0) | (server.has(Hello.READS) ? GET_REPLIES : 0);
+            int flags = (isForDelete || options.omitsValues ? KEYS_ONLY : 0)
+                    | (server.has(Hello.READS) ? GET_REPLIES : 0);
             if (range == null) {
-                return header(0, flags, start.after.length).putLong(first()).putLong(-1).put(start.after).array();
+                return header(options.pageSize, flags, start.after.length).putLong(first())
+                        .putLong(options.lastToken(binding.id())).put(start.after).array();
             }
             byte[] to = range.to == null ? Wire.EMPTY : range.to;
             Checks.limit("group size", range.group.length, server.keySizeMax - 3);
@@ -141,7 +190,7 @@ final class Scanner implements PageSource<List<Entry>> {
             Reader.check(row.kind() == Replies.VALUE, "a page has a record of the wrong kind");
             siblings.add(row.value());
             if (i + 1 == rows.size() || !rows.get(i + 1).key().equals(row.key())) {
-                entries.add(new Entry(row.key(), List.copyOf(siblings), Wire.EMPTY));
+                entries.add(new Entry(row.key(), List.copyOf(siblings), Wire.EMPTY, 0));
                 siblings.clear();
             }
         }

@@ -3,6 +3,7 @@ package annulus;
 import annulus.internal.Alarm;
 import annulus.internal.Call;
 import annulus.internal.Engine;
+import annulus.internal.Scope;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.BiConsumer;
@@ -12,13 +13,20 @@ final class Sequence<R> {
     final CompletableFuture<R> result = new CompletableFuture<>();
 
     private final Engine engine;
+    private final Scope scope;
     private volatile Call<?> current;
 
     Sequence(Engine engine) {
+        this(engine, null);
+    }
+
+    /** Unless the scope is null, it selects the threads of all steps. */
+    Sequence(Engine engine, Scope scope) {
+        this.scope = scope;
         this.engine = engine;
         result.whenComplete((value, error) -> {
             if (current != null) {
-                engine.cancel(current);
+                current.future.cancel(false);
             }
         });
     }
@@ -28,6 +36,9 @@ final class Sequence<R> {
     }
 
     <T> void run(Call<T> call, BiConsumer<T, Throwable> next) {
+        if (scope != null) {
+            call.completeIn(scope);
+        }
         current = call;
         if (!result.isDone()) {
             Futures.then(call.future, result, (value, error) -> {

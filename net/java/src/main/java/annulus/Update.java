@@ -3,12 +3,15 @@ package annulus;
 import static annulus.internal.Loop.MS;
 
 import annulus.internal.Alarm;
+import annulus.internal.Call;
 import annulus.internal.Call.Order;
 import annulus.internal.Catalog;
 import annulus.internal.Engine;
 import annulus.internal.Gate;
 import annulus.internal.Loop;
+import annulus.internal.Scope;
 import java.util.Comparator;
+import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
@@ -29,19 +32,26 @@ final class Update {
     private final Namespace namespace;
     private final Key key;
     private final Function<Entry, byte[]> function;
+    private final WriteOptions expiry;
     private final long deadline;
+    private final Gate turn;
     private Executor executor = Runnable::run;
-    private Gate turn;
+    private boolean isBlocking;
     private int conflicts;
 
     /** The name of a second line for the key, in which only updates wait. */
     private record Turn(Key key) { }
 
-    Update(Namespace namespace, Key key, Function<Entry, byte[]> function) {
+    Update(Namespace namespace, Key key, Function<Entry, byte[]> function, WriteOptions expiry) {
         this.namespace = namespace;
-        this.key = key;
-        this.function = function;
+        this.key = Objects.requireNonNull(key, "key");
+        this.function = Objects.requireNonNull(function, "function");
+        this.expiry = Objects.requireNonNull(expiry, "options");
+        if (expiry.condition != Call.Condition.NONE || expiry.context.length > 0) {
+            throw new IllegalArgumentException("invalid options: update sets the condition and the context itself");
+        }
         deadline = Loop.time() + namespace.updateTimeout;
+        turn = new Gate(namespace.engine, namespace.entry, new Turn(key), Order.HOLD, slack());
     }
 
     /**
@@ -55,8 +65,7 @@ final class Update {
 
     /** Holds the key from the first read to the last write, so that the caller's later calls see the update. */
     CompletableFuture<Optional<byte[]>> start() {
-        takeTurn(Order.HOLD);
-        return result;
+        return takeTurn(Order.HOLD);
     }
 
     /** Runs the function on the calling thread. */
@@ -64,6 +73,7 @@ final class Update {
         namespace.engine.beforeBlocking();
         BlockingQueue<Runnable> steps = new LinkedBlockingQueue<>();
         executor = steps::add;
+        isBlocking = true;
         result.whenComplete((value, error) -> steps.add(() -> { }));
         if (isCalledBack(namespace.entry, key)) {
             read(0);
@@ -84,23 +94,29 @@ final class Update {
         return Engine.resultOf(result, true);
     }
 
-    private void takeTurn(Order amongCalls) {
-        pass(new Gate(namespace.entry, key, amongCalls, slack()), () -> {
-            turn = new Gate(namespace.entry, new Turn(key), Order.HOLD, slack());
-            pass(turn, () -> read(0));
+    /** Returns a future that completes after the gates have opened, because its callbacks may block. */
+    private CompletableFuture<Optional<byte[]>> takeTurn(Order amongCalls) {
+        Gate line = new Gate(namespace.engine, namespace.entry, key, namespace.order(amongCalls), slack());
+        CompletableFuture<Optional<byte[]>> ended = new CompletableFuture<>();
+        Futures.partOf(ended, result).whenComplete((value, error) -> {
+            turn.open();
+            line.open();
+            Futures.forward(result, ended);
         });
+        pass(line, () -> pass(turn, () -> read(0)));
+        return ended;
     }
 
     private void pass(Gate gate, Runnable next) {
-        Futures.then(gate.future, result, (nothing, error) -> {
-            result.whenComplete((value, failure) -> gate.open());
+        submit(gate, (nothing, error) -> {
             if (error != null) {
                 result.completeExceptionally(error);
-            } else if (!result.isDone()) {
+            } else if (result.isDone()) {
+                gate.open();
+            } else {
                 next.run();
             }
         });
-        namespace.engine.submit(gate);
     }
 
     private void read(long pause) {
@@ -115,13 +131,12 @@ final class Update {
 
     private byte[] callBack(Entry entry) {
         Alarm lapse = new Alarm(TURN_CALLBACK_MAX);
-        if (turn != null) {
-            namespace.engine.submit(lapse).thenRun(turn::open);
-        }
+        lapse.completeIn(Scope.BACKGROUND);
+        namespace.engine.submit(lapse).thenRun(turn::open);
         try {
             return function.apply(entry);
         } finally {
-            namespace.engine.cancel(lapse);
+            lapse.future.cancel(false);
         }
     }
 
@@ -132,9 +147,9 @@ final class Update {
             result.complete(Optional.empty());
             return;
         }
-        WriteOptions options = WriteOptions.NONE.context(entry.context());
+        WriteOptions options = (value == null ? WriteOptions.NONE : expiry).context(entry.context());
         options = latest == null ? options.ifAbsent() : options.ifVersion(latest.version());
-        if (value != null && latest != null) {
+        if (value != null && latest != null && expiry.expiry == WriteOptions.Expiry.DEFAULT) {
             options = latest.expiresAt().map(options::expiresAt).orElse(options.neverExpires());
         }
         Operation write = value == null ? Operation.delete(key, options) : Operation.put(key, value, options);
@@ -165,7 +180,6 @@ final class Update {
         return slack > 0;
     }
 
-    /** Registers the next step first, so that the step never runs on this thread. */
     private <T> void submit(Operation operation, Function<Object, T> conversion, long pause,
             BiConsumer<T, Throwable> next) {
         long start = Loop.time() + pause;
@@ -173,7 +187,16 @@ final class Update {
         KeyCall<T> call = new KeyCall<>(namespace, operation, conversion, timeout, start);
         call.delay(pause);
         call.orderBy(key, Order.NONE);
-        Futures.then(Futures.partOf(result, call.future), result, next);
+        Futures.partOf(result, call.future);
+        submit(call, next);
+    }
+
+    /** Registers the next step first, so that the step never runs on this thread. */
+    private <T> void submit(Call<T> call, BiConsumer<T, Throwable> next) {
+        if (isBlocking) {
+            call.completeIn(Scope.BLOCKING);
+        }
+        Futures.then(call.future, result, next);
         namespace.engine.submit(call);
     }
 }

@@ -11,7 +11,8 @@
  *
  * <p>Futures complete on the client's threads. A callback may block, and may make blocking calls: the client then
  * continues on another thread, within about 20 ms. To avoid that delay, pass an executor to {@code thenApplyAsync} and
- * its relatives.
+ * its relatives. While 128 callbacks are blocked, further callbacks wait. Blocking calls, the renewal of locks, and
+ * the calls that those callbacks have started still complete.
  *
  * <h2>Cancellation</h2>
  *

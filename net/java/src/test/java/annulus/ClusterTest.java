@@ -343,7 +343,50 @@ class ClusterTest {
     }
 
     @Test
+    void scansContinueFromTheirPositions() {
+        client.admin("ns.create", "{\"name\":\"resumed\"}");
+        assertTrue(client.admin("ns.list", "{}").contains("resumed"));
+        Namespace resumed = client.namespace("resumed");
+        List<Key> keys = IntStream.range(10, 30).mapToObj(i -> Key.of("k" + i)).toList();
+        keys.forEach(key -> resumed.put(key, bytes("v")));
+        List<Key> found = new ArrayList<>();
+        for (int segment = 0; segment < 3; segment++) {
+            ScanOptions options = new ScanOptions().segment(segment, 3).pageSize(2).keysOnly();
+            for (Pages it = resumed.scan(options); it.hasMore(); it = resumed.scan(options.from(it.position()))) {
+                it.nextPage().forEach(entry -> found.add(entry.key()));
+            }
+        }
+        assertEquals(keys, found.stream().sorted().toList());
+        assertThrows(IllegalArgumentException.class, () -> resumed.scan(new ScanOptions().from("1-2--3")));
+    }
+
+    @Test
+    void updateSetsATtlAndReadsReportTheirFreshness() throws InterruptedException {
+        Namespace plain = client.namespace("default");
+        Key key = Key.of("fresh");
+        plain.put(key, bytes("a"));
+        plain.update(key, entry -> bytes("b"), new WriteOptions().ttl(Duration.ofHours(1)));
+        assertTrue(plain.read(key).value().orElseThrow().expiresAt().isPresent());
+        Namespace bounded = plain.withMaxStaleness(PATIENCE).withStaleOk();
+        while (Duration.between(bounded.read(key).asOf().orElse(Instant.EPOCH), Instant.now()).toMinutes() != 0) {
+            Thread.sleep(50);
+        }
+    }
+
+    @Test
     @Order(Integer.MAX_VALUE)
+    void feedEndsWithoutTheKilledNode() throws Exception {
+        Namespace orders = client.namespace("orders");
+        orders.put(Key.of("last"), bytes("v"));
+        Map<Key, Change> mirror = new HashMap<>();
+        Cursor cursor = catchUp(orders.feed(new FeedOptions().untilCaughtUp().allowMissingNodes()), mirror);
+        assertTrue(mirror.containsKey(Key.of("last")) && !cursor.missingNodes().isEmpty());
+        assertEquals(cursor, Cursor.parse(cursor.toString()));
+        nodes.run("changes --ns orders --prefix none --allow-missing-nodes --since " + cursor);
+    }
+
+    @Test
+    @Order(Integer.MAX_VALUE - 1)
     void countersStayExactWhileANodeIsPausedAndKilled() throws Exception {
         Namespace exact = client.namespace("exact");
         int keyCount = 24;

@@ -109,6 +109,13 @@ class CodecTest {
                 "scan-reply", body -> Vectors.decode(1, 0, body, page(null)),
                 "range-reply", body -> Vectors.decode(ITEMS, 0, body, page(RANGE)),
                 "changes-reply", body -> Vectors.decode(1, 0, body, changes())));
+        Cursor cursor = new Cursor(SINCE.with(new MissingNodes(TIMESTAMP + 9, List.of(2, 31))), Wire.EMPTY);
+        String[] parts = cursor.toString().split("-", 3);
+        for (int round = 0; round < 1000; round++) {
+            String suffix = new String(mutate(parts[2].getBytes(UTF_8), random), UTF_8);
+            Cursor parsed = Cursor.parse(parts[0] + "-" + parts[1] + "-" + suffix);
+            assertTrue(parsed.equals(cursor) || parsed.missingNodes().isEmpty());
+        }
         decoders.forEach((name, decoder) -> {
             int rounds = 10_000;
             int rejected = 0;

@@ -18,6 +18,7 @@ import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Semaphore;
 import java.util.function.Supplier;
 import java.util.stream.Collectors;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
@@ -76,6 +77,39 @@ class ThreadingTest {
         assertTrue(namespace.get(KEY).isPresent());
         assertThrows(NotStartedException.class, () -> namespace.withTimeout(Duration.ofMillis(20)).get(HELD));
         release.release(count);
+    }
+
+    @Test
+    void thousandsOfBlockedCallbacksShareFewThreadsAndCanWaitForCalls() {
+        CompletableFuture<byte[]> start = new CompletableFuture<>();
+        CompletableFuture<CompletableFuture<?>> foreign = new CompletableFuture<>();
+        namespace.updateAsync(KEY, entry -> start.join());
+        List<CompletableFuture<Void>> calls = Stream.generate(() -> namespace.getAsync(KEY).thenRun(() -> {
+            foreign.join().join();
+            CompletableFuture.allOf(namespace.getAsync(KEY).thenCompose(value -> namespace.getAsync(KEY))).join();
+        })).limit(2000).toList();
+        start.complete(VALUE);
+        namespace.update(KEY, entry -> namespace.get(KEY).orElseThrow());
+        foreign.complete(namespace.getAsync(KEY).thenApply(value -> value));
+        calls.forEach(CompletableFuture::join);
+        assertTrue(clientThreads().size() - earlierThreads.size() < 400);
+    }
+
+    /** The values are far larger than the test's heap. */
+    @Test
+    void endedCallsFreeTheirValues() {
+        byte[] large = new byte[1 << 20];
+        namespace.putAsync(HELD, VALUE);
+        for (int i = 0; i < 600; i++) {
+            namespace.putAsync(HELD, large).cancel(false);
+            namespace.get(KEY);
+        }
+        assertEquals(600, client.metrics().notStarted());
+    }
+
+    @Test
+    void unorderedCallsDoNotWaitForTheirKey() {
+        namespace.updateAsync(KEY, entry -> namespace.unordered().getAsync(KEY).join().orElseThrow()).join();
     }
 
     @Test

@@ -11,6 +11,11 @@ final class Attempt {
     /** The hedge delay, or 0 before any node has offered hedging. */
     long delay;
 
+    /** The queue in which the attempt waits, or null, and its neighbours there. */
+    Shares.Share share;
+    Attempt older;
+    Attempt newer;
+
     /** Null until the attempt is sent. */
     Request request;
     Attempt nextInRequest;
@@ -43,5 +48,6 @@ final class Attempt {
         call.queued = null;
         call.body = null;
         call.attempts++;
+        call.sentCount++;
     }
 }

@@ -11,7 +11,7 @@ import java.util.concurrent.ThreadLocalRandom;
 public abstract class Call<T> implements Loop.Task, Runnable {
     private static final int WATCH_DOUBLINGS_MAX = 5;
 
-    public final CompletableFuture<T> future = new CompletableFuture<>();
+    public final CompletableFuture<T> future = new CallFuture<>(this);
 
     /** The namespace ID of the next attempt. */
     protected Binding binding;
@@ -26,9 +26,11 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     final long timeout;
     final long deadline;
     Engine engine;
+    Scope origin = Scope.current();
     Object key;
     Order order = Order.NONE;
     KeyOrder.Line heldLine;
+    KeyOrder.Line awaitedLine;
     long delay;
     boolean isPinned;
     /** The name of the application's call if that requires a linearizable namespace, or null. */
@@ -76,6 +78,7 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     List<Node> tried;
     Node unavailableNode;
     int attempts;
+    int sentCount;
     int pastCaps;
     int retries;
     int freeRetries;
@@ -109,6 +112,11 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     public final void orderBy(Object orderedKey, Order how) {
         key = orderedKey;
         order = how;
+    }
+
+    /** Selects the threads on which the future completes. */
+    public final void completeIn(Scope scope) {
+        origin = scope;
     }
 
     /** Delays the first attempt. */
@@ -171,6 +179,21 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     /** Called before each retry, with the status of the failed attempt. */
     protected void beforeRetry(Status status) { }
 
+    /** Frees large arguments, because a request without a reply still refers to its call. */
+    protected void onEnd() { }
+
+    final boolean hasEffect() {
+        return isWrite() || opcode == Wire.ADMIN;
+    }
+
+    /** Withdraws the attempt that waits to be sent, if there is one. */
+    final void unqueue() {
+        if (queued != null && queued.connection != null) {
+            queued.connection.shares.remove(queued);
+        }
+        queued = null;
+    }
+
     final boolean isWrite() {
         return opcode == Wire.PUT || opcode == Wire.DELETE;
     }
@@ -180,7 +203,7 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     }
 
     final boolean isRepeatable() {
-        return !isWrite() || idempotencyKey != null || isCapped();
+        return !hasEffect() || idempotencyKey != null || isCapped();
     }
 
     final boolean isCapped() {
@@ -227,7 +250,7 @@ public abstract class Call<T> implements Loop.Task, Runnable {
         for (Attempt attempt = latest; attempt != null; attempt = attempt.earlier) {
             attempt.isUnanswered = false;
         }
-        queued = null;
+        unqueue();
         isRefused = false;
         engine.hedges.timers.cancel(this);
     }
@@ -254,12 +277,14 @@ public abstract class Call<T> implements Loop.Task, Runnable {
 
     @Override
     public final void abort() {
+        ((CallFuture<T>) future).detach();
         future.completeExceptionally(new NotStartedException(Status.NONE, "the client is closed"));
     }
 
     /** Completes the future. */
     @Override
     public final void run() {
+        ((CallFuture<T>) future).detach();
         if (error == null) {
             future.complete(result);
         } else {

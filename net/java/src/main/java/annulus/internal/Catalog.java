@@ -26,6 +26,11 @@ public final class Catalog {
             this.binding = binding;
         }
 
+        /** Returns the binding that the name has, or has had, with this ID. */
+        public Binding withId(int id) {
+            return new Binding(id, binding.mode());
+        }
+
         public boolean hasItems() {
             return binding.hasItems();
         }

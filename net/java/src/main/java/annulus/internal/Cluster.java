@@ -78,6 +78,7 @@ final class Cluster {
                 }
             }
         }
+        engine.reports.setGauges(connections, topology.nodes);
         engine.refresher.renegotiate();
         engine.refresher.maintain(hasFailedNode);
         engine.router.routeWaiting();
@@ -86,8 +87,8 @@ final class Cluster {
     void connect(Node node, int shard) {
         if (node.opening == null
                 && (connections.size() < CONNECTIONS_MAX || node.hasFailed || node.anyConnection() == null)) {
-            node.opening = open(node.prefersGivenAddress ? node.givenAddress : node.address, node, shard,
-                    node.failedAttempts);
+            Address address = node.prefersGivenAddress && !node.usesIp ? node.givenAddress : node.address;
+            node.opening = open(address, node, shard, node.failedAttempts);
         }
     }
 
@@ -128,6 +129,7 @@ final class Cluster {
             connection.shard = hello.shard;
         }
         node.shardCount = hello.shardCount;
+        engine.reports.onConnected(node);
         node.hasFailed = false;
         node.isRefusing = false;
         node.forgetFailures();
@@ -141,6 +143,7 @@ final class Cluster {
             retire(replaced);
         }
         connectFailure = null;
+        engine.reports.setGauges(connections, topology.nodes);
         engine.connected.complete(null);
         onChange();
     }
@@ -159,7 +162,7 @@ final class Cluster {
 
     void onShuttingDown(Connection connection) {
         if (connection.state == State.READY) {
-            markFailed(connection.node, connection.shard);
+            markFailed(connection.node, connection.shard, "it is shutting down");
             retire(connection);
         }
     }
@@ -205,7 +208,11 @@ final class Cluster {
                 seeds.onFailure(connection.address, failure);
             } else {
                 node.isRefusing = !reason.equals(Connection.TIMED_OUT);
-                node.prefersGivenAddress = node.givenAddress != null && !node.prefersGivenAddress;
+                node.usesIp = node.ip != null && !node.ip.equals(connection.ip);
+                if (connection.ip == null) {
+                    node.prefersGivenAddress = node.givenAddress != null && !node.prefersGivenAddress;
+                }
+                engine.reports.add(Reports.Counter.CONNECT_FAILURES, 1);
                 node.failedAttempts++;
                 if (connection.address.equals(node.address)) {
                     node.connectFailure = failure;
@@ -218,7 +225,7 @@ final class Cluster {
         if (node != null) {
             node.detach(connection);
             if (previous == State.OPENING || previous == State.READY && connection.outstanding.count > 0) {
-                markFailed(node, connection.shard);
+                markFailed(node, connection.shard, reason.describe());
             }
             // The status of a CLOSE is never the result of a request (rule 11).
             Failure lost = Failure.local("lost the connection to " + connection.address + ": " + reason.describe());
@@ -238,7 +245,10 @@ final class Cluster {
         return own.isEmpty() || own.contains(connectFailure) ? last : "; " + own.get(0).describe() + last;
     }
 
-    void markFailed(Node node, int shard) {
+    void markFailed(Node node, int shard, String reason) {
+        if (!node.hasFailed && !engine.isClosed()) {
+            engine.reports.onDown(node, reason);
+        }
         node.beforeDown(loop.now);
         node.hasFailed = true;
         node.failedShard = shard;

@@ -8,7 +8,7 @@ import annulus.Status;
 import java.io.IOException;
 import java.nio.ByteBuffer;
 import java.nio.channels.SelectionKey;
-import java.util.ArrayDeque;
+import java.util.function.Predicate;
 
 /** Pipelines requests to one shard, and matches the replies (rules 7 to 14). */
 final class Connection {
@@ -22,6 +22,10 @@ final class Connection {
 
     final Address address;
     final Outstanding outstanding = new Outstanding();
+    final Shares shares = new Shares(this);
+    /** The IP address that replaces the lookup of the host name, or null. */
+    final String ip;
+    int window = 1;
     /** Null until a given address has answered. */
     Node node;
     int shard;
@@ -31,8 +35,6 @@ final class Connection {
     /** Whether the latest HELLO has negotiated hedging. */
     boolean hasHedging;
     long renegotiateAt;
-    /** Whether attempts wait for the window or the socket. */
-    boolean isBacklogged;
     /** The shard's estimated timestamp, less the loop's time in the same unit. */
     long timestampOffset;
 
@@ -42,11 +44,11 @@ final class Connection {
     private final FrameReader in = new FrameReader(0);
     private final FrameWriter out = new FrameWriter(0);
     private final ServerClock clock = new ServerClock();
-    private final ArrayDeque<Attempt> queue = new ArrayDeque<>();
+    private final Predicate<Shares.Share> canSend = this::canSend;
     private final long openDeadline;
+    private Runnable dialling;
     private Transport transport;
     private SelectionKey selectionKey;
-    private int window = 1;
     private int partialBytes;
     private boolean isSocketFull;
     private long quietSince;
@@ -63,16 +65,18 @@ final class Connection {
         this.address = address;
         this.node = node;
         this.shard = shard;
+        ip = node != null && node.usesIp ? node.ip : null;
         // A JVM's first TLS handshake loads and interprets much code.
         openDeadline = loop.now + (engine.login.tls == null ? SECOND : 10 * SECOND);
     }
 
     void open(int attempt) {
         Login login = engine.login;
-        loop.threads.execute(() -> {
-            dial.run(address, login, attempt);
+        dialling = () -> {
+            dial.run(address, ip, login, attempt);
             loop.submit(() -> onDialled(login));
-        });
+        };
+        loop.dials.execute(dialling);
     }
 
     private void onDialled(Login login) {
@@ -98,7 +102,7 @@ final class Connection {
     }
 
     void enqueue(Attempt attempt) {
-        queue.add(attempt);
+        shares.add(attempt);
         engine.markDirty(this);
     }
 
@@ -109,9 +113,12 @@ final class Connection {
 
     /** Routes the calls again that were not sent yet. */
     void rerouteQueue() {
-        for (int count = queue.size(); count > 0; count--) {
-            engine.dispatcher.reroute(queue.remove());
-        }
+        shares.waiting().forEach(engine.dispatcher::reroute);
+    }
+
+    /** Returns whether attempts like those of the call wait for the window or the socket. */
+    boolean isBacklogged(Call<?> call) {
+        return isSocketFull || shares.isBacklogged(call);
     }
 
     /** Sends the queue as far as the window and the socket allow. */
@@ -125,11 +132,10 @@ final class Connection {
             do {
                 hasMore = true;
                 while (hasMore && out.pending() < UNSENT_BYTES_MAX) {
-                    hasMore = state == State.READY && outstanding.count < window && sendNext();
+                    hasMore = state == State.READY && sendNext();
                 }
                 isSocketFull = !out.writeTo(transport);
             } while (hasMore && !isSocketFull);
-            isBacklogged = isSocketFull || !queue.isEmpty();
             selectionKey.interestOps(SelectionKey.OP_READ | (isSocketFull ? SelectionKey.OP_WRITE : 0));
         } catch (IOException e) {
             // Replies and a CLOSE may have arrived before the server closed the socket.
@@ -140,22 +146,25 @@ final class Connection {
 
     /** Sends the first call, together with the following entries of its batch. Returns false if none can be sent. */
     private boolean sendNext() {
-        long room = outstanding.count == 0 ? Long.MAX_VALUE : hello.inFlightBytesMax - outstanding.bytes - HEADER_SIZE;
-        Attempt first = peekEncoded();
-        if (first == null || first.call.body.length > room) {
+        Shares.Share share = shares.choose(canSend);
+        if (share == null) {
             return false;
         }
-        Attempt last = queue.remove();
+        long room = shares.room(share);
+        Attempt first = share.next(loop.now);
+        Attempt last = first;
+        shares.remove(first);
         Call<?> call = first.call;
         int count = 1;
         long size = 8L + call.body.length;
         while (call.batch != null && count < hello.batchCountMax) {
-            Attempt next = peekEncoded();
+            Attempt next = peekEncoded(share);
             if (next == null || next.call.batch != call.batch
                     || size + next.call.body.length > Math.min(room, hello.messageSizeMax)) {
                 break;
             }
-            last.nextInRequest = queue.remove();
+            shares.remove(next);
+            last.nextInRequest = next;
             last = next;
             count++;
             size += next.call.body.length;
@@ -172,11 +181,24 @@ final class Connection {
         return true;
     }
 
-    private Attempt peekEncoded() {
-        while (!queue.isEmpty() && !engine.dispatcher.encode(queue.peek())) {
-            queue.remove();
+    private boolean canSend(Shares.Share share) {
+        long room = shares.room(share);
+        Attempt next = room < 0 ? null : peekEncoded(share);
+        return next != null && next.call.body.length <= room;
+    }
+
+    private Attempt peekEncoded(Shares.Share share) {
+        Attempt next = share.next(loop.now);
+        while (next != null && !engine.dispatcher.encode(next)) {
+            next.call.unqueue();
+            next = share.next(loop.now);
         }
-        return queue.peek();
+        return next;
+    }
+
+    private void release(Request request) {
+        outstanding.remove(request);
+        shares.count(request, -1);
     }
 
     private void send(int opcode, Attempt first, byte[] body, long deadline) {
@@ -185,12 +207,14 @@ final class Connection {
             quietSince = loop.now;
         }
         outstanding.add(request);
+        request.share = shares.of(first == null ? null : first.call);
+        shares.count(request, 1);
         for (Attempt attempt = first; attempt != null; attempt = attempt.nextInRequest) {
             attempt.onSent(request);
         }
         long remaining = Math.max(1000, Math.min(deadline - loop.now, REMAINING_MAX));
         int hint = hello != null && hello.has(Hello.MAP) ? engine.topology.hint : 0;
-        if (opcode >= Wire.PUT && opcode <= Wire.BATCH && hello.has(Hello.DEADLINE)) {
+        if ((opcode >= Wire.PUT && opcode <= Wire.BATCH || opcode == Wire.ADMIN) && hello.has(Hello.DEADLINE)) {
             out.append(request.id, clock.encode(loop.now, remaining), hint, opcode, Wire.ABSOLUTE, body);
         } else {
             out.append(request.id, (int) (remaining / 1000), hint, opcode, 0, body);
@@ -275,12 +299,12 @@ final class Connection {
 
     private void onReply(Request request, Reader body) {
         if (request.opcode == Wire.PING) {
-            outstanding.remove(request);
+            release(request);
             isPingOutstanding = false;
         } else if (state != State.OPENING) {
             // Decoding comes first: a request with a malformed reply is still outstanding when the connection closes.
             Object[] outcomes = request.decode(body);
-            outstanding.remove(request);
+            release(request);
             if (request.status == Status.SHUTTING_DOWN.code()) {
                 engine.cluster.onShuttingDown(this);
             }
@@ -291,7 +315,7 @@ final class Connection {
             engine.retries.onReply(request, outcomes);
         } else if (request.status == Wire.OK) {
             hello = new Hello(body);
-            outstanding.remove(request);
+            release(request);
             engine.cluster.onHello(this);
         } else {
             close(Failure.decode(request.status, body));
@@ -332,7 +356,8 @@ final class Connection {
         } else if (probedAt < 0) {
             if (now - quietSince >= pingAfter) {
                 probedAt = now;
-                if (state == State.READY && !isPingOutstanding && outstanding.count < window) {
+                if (state == State.READY && !isPingOutstanding
+                        && (outstanding.count < window || hello != null && shares.room(shares.of(null)) >= 0)) {
                     ping();
                 }
             }
@@ -359,6 +384,7 @@ final class Connection {
         if (state != State.CLOSED) {
             State previous = state;
             state = State.CLOSED;
+            loop.dials.queue.remove(dialling);
             dial.close();
             onActivity();
             engine.cluster.onClosed(this, previous, reason);

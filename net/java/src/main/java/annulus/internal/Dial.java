@@ -19,9 +19,9 @@ final class Dial {
     private boolean isClosed;
 
     /** Tries the host's IP addresses in turn. The {@code attempt} number selects the first. */
-    void run(Address address, Login login, int attempt) {
+    void run(Address address, String ip, Login login, int attempt) {
         try {
-            InetAddress[] hosts = InetAddress.getAllByName(address.host());
+            InetAddress[] hosts = InetAddress.getAllByName(ip != null ? ip : address.host());
             InetAddress peer = null;
             for (int i = 0; peer == null; i++) {
                 InetAddress host = hosts[Math.floorMod(attempt + i, hosts.length)];

@@ -8,6 +8,9 @@ import java.util.function.Consumer;
 /** Starts calls, and ends each exactly once, by its deadline. One sweep serves all deadlines. */
 final class Dispatcher {
     private static final long SWEEP_INTERVAL_MIN = 2 * Loop.MS;
+    /** Keeps the sweeps of a large backlog from occupying the loop. */
+    private static final long SWEEP_INTERVAL_PER_CALL = 200;
+    private static final AnnulusException CANCELLED = Failure.local("cancelled").toException();
 
     /** At or before the earliest deadline. */
     long nextSweepAt = Long.MAX_VALUE;
@@ -27,7 +30,7 @@ final class Dispatcher {
         return newest == null;
     }
 
-    boolean isRunning(Call<?> call) {
+    private boolean isRunning(Call<?> call) {
         return call == newest || call.previous != null;
     }
 
@@ -58,7 +61,7 @@ final class Dispatcher {
     /** Finds another connection for an attempt that was not sent. */
     void reroute(Attempt attempt) {
         if (attempt.isQueued()) {
-            attempt.call.queued = null;
+            attempt.call.unqueue();
             route(attempt.call);
         }
     }
@@ -185,18 +188,25 @@ final class Dispatcher {
         if (!call.future.isDone()) {
             return false;
         }
-        call.queued = null;
+        call.unqueue();
         if (!call.isWrite() || call.isCapped() || call.lastUnanswered() == null) {
             expire(call);
         }
         return true;
     }
 
-    void stopCancelled() {
-        for (Call<?> call = newest, next; call != null; call = next) {
-            next = call.next;
+    /** Frees a call whose future the application has completed, without waiting for its deadline. */
+    void cancel(Call<?> call) {
+        if (isRunning(call)) {
             stopIfCancelled(call);
         }
+    }
+
+    void open(Gate gate) {
+        if (isRunning(gate)) {
+            expire(gate);
+        }
+        releaseKey(gate);
     }
 
     void sweep() {
@@ -204,15 +214,17 @@ final class Dispatcher {
             return;
         }
         long earliest = Long.MAX_VALUE;
+        long interval = SWEEP_INTERVAL_MIN;
         for (Call<?> call = newest, next; call != null; call = next) {
             next = call.next;
             if (loop.now >= call.deadline) {
                 expire(call);
             } else {
                 earliest = Math.min(earliest, call.deadline);
+                interval += SWEEP_INTERVAL_PER_CALL;
             }
         }
-        nextSweepAt = Math.max(earliest, loop.now + SWEEP_INTERVAL_MIN);
+        nextSweepAt = Math.max(earliest, loop.now + interval);
     }
 
     private void expire(Call<?> call) {
@@ -250,7 +262,8 @@ final class Dispatcher {
     /** Ends the call with the failure of its last attempt. */
     void fail(Call<?> call) {
         if (!call.hasEnded) {
-            fail(call, call.failure.toException());
+            // Nobody reads the error of a cancelled call, and its stack trace would cost more than the rest.
+            fail(call, call.future.isDone() ? CANCELLED : call.failure.toException());
         }
     }
 
@@ -259,13 +272,13 @@ final class Dispatcher {
         if (call.isCapped()) {
             engine.bounds.raiseFloor(call.latest.cap);
         }
-        boolean mayBeApplied = call.isWrite() && call.latest != null;
+        boolean mayBeApplied = call.hasEffect() && call.latest != null;
         call.error = mayBeApplied ? new MayBeAppliedException(error.status(),
                 "the write may have been applied: " + error.getMessage()) : error;
         end(call);
     }
 
-    void releaseKey(Call<?> call) {
+    private void releaseKey(Call<?> call) {
         if (call.heldLine != null) {
             call.namespace.order.leave(call, resume);
         }
@@ -275,6 +288,9 @@ final class Dispatcher {
         call.hasEnded = true;
         call.forgetAll();
         call.body = null;
+        call.onEnd();
+        KeyOrder.withdraw(call, resume);
+        engine.reports.onEnd(call, loop.now);
         if (call.previous == null) {
             newest = call.next;
         } else {
@@ -294,7 +310,7 @@ final class Dispatcher {
                 loop.schedule(0, lookup.onEnd);
             }
         } else {
-            loop.callbacks.add(call);
+            loop.callbacks.add(call, call.origin);
         }
     }
 }

@@ -13,6 +13,7 @@ import java.util.function.Supplier;
 /** The parts of one client. Any thread may call the public methods. */
 public final class Engine {
     final Loop loop = new Loop();
+    final Reports reports = new Reports(loop.threads);
     final Catalog catalog = new Catalog();
     final IdempotencyKeys idempotencyKeys = new IdempotencyKeys();
     final CompletableFuture<Void> connected = new CompletableFuture<>();
@@ -69,15 +70,13 @@ public final class Engine {
         return call.future;
     }
 
-    /** Cancels a call, and frees it without waiting for its deadline. */
-    public void cancel(Call<?> call) {
-        if (!call.future.isDone() && call.future.cancel(false)) {
-            loop.submit(() -> {
-                if (dispatcher.isRunning(call)) {
-                    dispatcher.stopIfCancelled(call);
-                }
-            });
-        }
+    public Reports reports() {
+        return reports;
+    }
+
+    /** The seed never changes once the client has connected. */
+    public long hashSeed() {
+        return topology.hashSeed;
     }
 
     /** Starts calls together, so that those for one connection share a BATCH request. */
@@ -121,15 +120,7 @@ public final class Engine {
     /** Starts a call and waits for it. An interrupt cancels the call, and stays set. */
     public <T> T await(Supplier<CompletableFuture<T>> start, boolean isWrite) {
         beforeBlocking();
-        CompletableFuture<T> future = start.get();
-        try {
-            return resultOf(future, isWrite);
-        } finally {
-            if (isWrite && bounds.repeatsWrites && future.isCancelled()) {
-                // A blocking call does not hold its key, so the floor must rise before the thread's next write.
-                loop.submit(dispatcher::stopCancelled);
-            }
-        }
+        return Scope.blocking(() -> resultOf(start.get(), isWrite));
     }
 
     public static <T> T resultOf(CompletableFuture<T> future, boolean isWrite) {
@@ -197,5 +188,6 @@ public final class Engine {
         connected.completeExceptionally(reason.toException());
         dispatcher.failAll(reason.message());
         List.copyOf(cluster.connections).forEach(connection -> connection.close(reason));
+        reports.setGauges(List.of(), List.of());
     }
 }

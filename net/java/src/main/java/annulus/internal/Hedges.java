@@ -129,11 +129,11 @@ final class Hedges {
                 && (awaited.isQueued() ? isSlow(awaited, source) : isStalled(awaited))) {
             return true;
         }
-        if (target.isBacklogged) {
+        if (target.isBacklogged(awaited.call)) {
             return false;
         }
         if (awaited.isQueued()) {
-            return (source == null || source.isBacklogged)
+            return (source == null || source.isBacklogged(awaited.call))
                     && engine.router.health(awaited.call, target).strandedRequests == 0;
         }
         if (awaited.request.hedgePaidAt != loop.now) {

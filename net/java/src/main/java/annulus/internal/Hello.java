@@ -21,11 +21,15 @@ public final class Hello {
     public static final int WATCH = 2048;
 
     static final int HEDGE = 512;
+    static final int SHARES = 4096;
+    static final int IPS = 8192;
     static final int ANY_SHARD = -1;
     static final int ALL_LISTS = 15;
+    static final int LIST_IPS = 16;
 
     private static final int FEATURES = ONCE | MAP | MOMENT | NO_CONTEXT | GROWTH | READS | ITEMS | CHANGES | DEADLINE
-            | HEDGE | ADD | WATCH;
+            | HEDGE | ADD | WATCH
+            | SHARES | IPS;
     private static final long MAGIC = 0x0053554c554e4e41L;
     private static final byte[] NAME = "annulus-java".getBytes(StandardCharsets.UTF_8);
 

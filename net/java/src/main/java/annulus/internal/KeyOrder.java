@@ -1,8 +1,9 @@
 package annulus.internal;
 
-import java.util.ArrayDeque;
 import java.util.HashMap;
+import java.util.LinkedHashSet;
 import java.util.Map;
+import java.util.Set;
 import java.util.function.Consumer;
 
 /** Holds a call back until the earlier calls on its key have ended, unless both are reads (rules 33 and 38). */
@@ -13,10 +14,23 @@ final class KeyOrder {
     static final class Line {
         private int holders;
         private boolean isExclusive;
-        private ArrayDeque<Call<?>> waiting;
+        private Set<Call<?>> waiting;
 
         private boolean admits(Call<?> call) {
             return holders == 0 || !isExclusive && call.opcode == Wire.GET;
+        }
+
+        private void resumeWaiting(Consumer<Call<?>> resume) {
+            while (waiting != null && !waiting.isEmpty()) {
+                Call<?> next = waiting.iterator().next();
+                if (!admits(next)) {
+                    return;
+                }
+                waiting.remove(next);
+                next.awaitedLine = null;
+                admit(next);
+                resume.accept(next);
+            }
         }
 
         private void admit(Call<?> call) {
@@ -40,24 +54,28 @@ final class KeyOrder {
             return true;
         }
         if (line.waiting == null) {
-            line.waiting = new ArrayDeque<>();
+            line.waiting = new LinkedHashSet<>();
         }
         line.waiting.add(call);
+        call.awaitedLine = line;
         return false;
+    }
+
+    /** Removes a call that still waits. The reads behind a write that has ended need not wait for earlier reads. */
+    static void withdraw(Call<?> call, Consumer<Call<?>> resume) {
+        Line line = call.awaitedLine;
+        if (line != null) {
+            call.awaitedLine = null;
+            line.waiting.remove(call);
+            line.resumeWaiting(resume);
+        }
     }
 
     void leave(Call<?> call, Consumer<Call<?>> resume) {
         Line line = call.heldLine;
         call.heldLine = null;
         line.holders--;
-        while (line.waiting != null && !line.waiting.isEmpty()
-                && (line.waiting.peek().hasEnded || line.admits(line.waiting.peek()))) {
-            Call<?> next = line.waiting.poll();
-            if (!next.hasEnded) {
-                line.admit(next);
-                resume.accept(next);
-            }
-        }
+        line.resumeWaiting(resume);
         if (line.holders == 0) {
             lines.remove(call.key);
         }

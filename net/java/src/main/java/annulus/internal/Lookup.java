@@ -22,8 +22,9 @@ final class Lookup extends Call<Catalog.Entry> {
 
     @Override
     protected byte[] encode(Hello server) {
+        int lists = Hello.ALL_LISTS | (server.has(Hello.IPS) ? Hello.LIST_IPS : 0);
         // A new login retires all connections, so this is the credential with which the connection was opened.
-        return Hello.request(server.shard, server.cluster, Hello.ALL_LISTS, engine.login.credential);
+        return Hello.request(server.shard, server.cluster, lists, engine.login.credential);
     }
 
     @Override

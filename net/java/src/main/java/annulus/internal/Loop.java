@@ -27,9 +27,11 @@ public final class Loop {
     private static final long ORIGIN = System.nanoTime();
     private static final long WATCH_INTERVAL = 10 * MS;
     private static final int TASKS_PER_ITERATION_MAX = 4096;
+    private static final int DIAL_THREADS_MAX = 32;
 
     final Threads threads = new Threads();
     final Callbacks callbacks = new Callbacks(threads);
+    final Workers dials = new Workers(threads, DIAL_THREADS_MAX);
     final Selector selector;
     /** A recent value of {@link #time}. */
     long now = time();
@@ -157,6 +159,8 @@ public final class Loop {
             selector.selectNow(onReady);
         } else {
             callbacks.runElsewhere();
+            // A thread may have failed to start.
+            wakeAt = callbacks.isEmpty() ? wakeAt : Math.min(wakeAt, now + WATCH_INTERVAL);
             selector.select(onReady, (wakeAt - now) / MS + 1);
         }
         isSleeping.set(false);
@@ -177,9 +181,13 @@ public final class Loop {
     }
 
     private void takeOver(long seen) {
-        if (seen % 2 == 1 && phase.compareAndSet(seen, seen + 1)) {
-            owner = null;
-            threads.execute(this::run);
+        // The new thread takes the loop, so the old one keeps it if no thread can start.
+        if (seen % 2 == 1 && phase.get() == seen) {
+            threads.tryExecute(() -> {
+                if (phase.compareAndSet(seen, seen + 1)) {
+                    run();
+                }
+            });
         }
     }
 

@@ -11,6 +11,9 @@ final class Node {
     /** A given address at which the node has answered, or null. */
     Address givenAddress;
     boolean prefersGivenAddress;
+    /** Where another node has last reached this one, in case DNS is outdated, or null (rule 61). */
+    String ip;
+    boolean usesIp;
     int shardCount = 1;
     boolean isLocal = true;
 

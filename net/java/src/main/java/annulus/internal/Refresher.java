@@ -38,7 +38,7 @@ final class Refresher {
     /** Finds new addresses while a node fails. Otherwise only corrects the clock of the idempotency keys. */
     void maintain(boolean hasFailedNode) {
         long now = engine.loop.now;
-        if (now - routineRefreshedAt >= (hasFailedNode ? 2 : 600) * SECOND) {
+        if (now - routineRefreshedAt >= (hasFailedNode ? 1 : 600) * SECOND) {
             Connection connection = engine.router.healthyConnection(null);
             if (connection != null) {
                 routineRefreshedAt = now;

@@ -16,6 +16,7 @@ final class Request {
     final int size;
     final long sentAt;
     int id;
+    Shares.Share share;
     /** The status in the first frame of the reply. */
     int status;
     /** Bytes of a sliced reply so far. */

@@ -217,7 +217,9 @@ final class Retries {
 
     private void noteFailedNode(Call<?> call, Node node) {
         Status status = call.failure.status();
-        if (status == Status.CLOCK_SKEW) {
+        if (status == Status.RATE_LIMITED) {
+            engine.reports.add(Reports.Counter.RATE_LIMITED, 1);
+        } else if (status == Status.CLOCK_SKEW) {
             avoid(node);
         } else if (status == Status.UNAVAILABLE) {
             call.unavailableNode = node;

@@ -43,6 +43,7 @@ final class Router {
     /** Queues the call's next attempt, in place of any queued one. With null, the attempt waits for a connection. */
     void enqueue(Call<?> call, Connection connection) {
         Attempt attempt = new Attempt(call, connection, engine.loop.now);
+        call.unqueue();
         call.queued = attempt;
         call.body = null;
         engine.hedges.onRouted(attempt);
@@ -177,7 +178,7 @@ final class Router {
         }
         long waited = now - call.awaitedSince;
         if (waited >= call.deadline - now) {
-            engine.cluster.markFailed(node, Math.max(0, shard));
+            engine.cluster.markFailed(node, Math.max(0, shard), "connecting takes too long");
         }
         boolean acceptsDetour = call.opcode == Wire.HELLO || waited >= DETOUR_AFTER && !call.hasLocalCondition();
         return acceptsDetour ? healthyConnection(call) : null;

@@ -7,7 +7,7 @@ import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
 
-/** All threads of one client. A task never waits for a thread, and idle threads end. */
+/** All threads of one client. {@link Workers} limits their number, and idle threads end. */
 final class Threads {
     private static final AtomicInteger NUMBER = new AtomicInteger();
 
@@ -18,6 +18,17 @@ final class Threads {
 
     void execute(Runnable task) {
         pool.execute(task);
+    }
+
+    /** Returns false if the process may have no more threads. */
+    boolean tryExecute(Runnable task) {
+        try {
+            pool.execute(task);
+            return true;
+        } catch (OutOfMemoryError e) {
+            all.removeIf(thread -> thread.getState() == Thread.State.NEW);
+            return false;
+        }
     }
 
     void shutDown() {

@@ -64,12 +64,20 @@ final class Topology {
         Set<Integer> listed = new HashSet<>();
         for (Hello.Member member : hello.members) {
             listed.add(member.id());
-            Address address = Address.parse(member.address());
+            String[] addressAndIp = member.address().split(" ", 2);
+            Address address = Address.parse(addressAndIp[0]);
             if (address != null && (order > 0 || version == 0 || byId.containsKey(member.id()))) {
                 Node node = findOrAdd(member.id(), address);
                 if (!address.equals(node.address)) {
                     node.address = address;
                     node.prefersGivenAddress = false;
+                    node.ip = null;
+                    node.usesIp = false;
+                    node.reconnectAt = 0;
+                }
+                if (node.failedAttempts > 0 && addressAndIp.length > 1 && !addressAndIp[1].equals(node.ip)) {
+                    node.ip = addressAndIp[1];
+                    node.usesIp = true;
                     node.reconnectAt = 0;
                 }
                 node.shardCount = Math.max(1, Math.min(member.shardCount(), Node.SHARDS_MAX));

@@ -14,6 +14,7 @@ public final class Wire {
     public static final int DELETE = 5;
     public static final int BATCH = 6;
     public static final int SCAN = 7;
+    public static final int ADMIN = 9;
     public static final int CHANGES = 12;
 
     public static final int OK = 0;

@@ -21,7 +21,9 @@ use std::time::{Duration, Instant};
 use annulus_model::{Instant as ServerTime, OriginId};
 use annulus_wire::deadline::{ARRIVED_LATE, ClockReport};
 use annulus_wire::frame::{EVENT, flag};
-use annulus_wire::hello::{ANY_SHARD, FEATURE_DEADLINE, FEATURE_MAP, Hello, Welcome, map_hint};
+use annulus_wire::hello::{
+    ANY_SHARD, FEATURE_DEADLINE, FEATURE_MAP, Hello, Welcome, map_hint, want,
+};
 use annulus_wire::response::{BatchResults, Failure};
 use annulus_wire::slices::Head;
 use annulus_wire::{FrameHeader, Opcode, Status};
@@ -121,7 +123,11 @@ impl Cluster {
 
     /// Opens another port.
     pub(crate) fn listen(&mut self, node: Option<u32>) -> io::Result<SocketAddr> {
-        let listener = TcpListener::bind("127.0.0.1:0")?;
+        self.listen_at("127.0.0.1:0", node)
+    }
+
+    pub(crate) fn listen_at(&mut self, address: &str, node: Option<u32>) -> io::Result<SocketAddr> {
+        let listener = TcpListener::bind(address)?;
         let (address, port) = (listener.local_addr()?, self.ports.len());
         let deliver = Arc::clone(&self.deliver);
         thread::spawn(move || {
@@ -300,7 +306,7 @@ impl Cluster {
         if is_first && hello.shard != ANY_SHARD {
             link.shard = hello.shard;
         }
-        let welcome = Welcome {
+        let mut welcome = Welcome {
             node: OriginId(link.node),
             shard: link.shard,
             features: self.welcome.features & hello.features,
@@ -308,6 +314,9 @@ impl Cluster {
             namespaces: self.store.namespaces.clone(),
             ..self.welcome.clone()
         };
+        for node in welcome.nodes.iter_mut().filter(|_| hello.wants & want::IPS != 0) {
+            node.address += " 127.0.0.1";
+        }
         link.features = Some(welcome.features);
         let mut body = Vec::new();
         welcome.encode_with(hello.wants, &topology::GROWTH_LIMITS, &mut body);

@@ -14,6 +14,7 @@ mod pages;
 mod retries;
 mod routing;
 mod security;
+mod sharing;
 
 use crate::Commands;
 use crate::check::Checked;
@@ -120,6 +121,14 @@ pub(crate) const GROUPS: &[Group] = &[
             full("renewals", coordination::renewals),
             full("leases", coordination::leases),
             full("an older server", coordination::older_server),
+        ],
+    },
+    Group {
+        setup: Setup::Sharing,
+        scenarios: &[
+            full("stalled callers", sharing::stalled_callers),
+            full("a copy without a node", sharing::copy_without_a_node),
+            full("an outdated address", sharing::outdated_address),
         ],
     },
     Group {

@@ -9,7 +9,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use annulus_wire::hello::{FEATURE_ADD, FEATURE_HEDGE, FEATURE_WATCH};
+use annulus_wire::hello::{FEATURE_ADD, FEATURE_HEDGE, FEATURE_IPS, FEATURE_SHARES, FEATURE_WATCH};
 use annulus_wire::login::Login;
 use tempfile::NamedTempFile;
 
@@ -47,6 +47,8 @@ pub(crate) enum Setup {
     CaFile,
     /// A single node that offers ADD and WATCH.
     Coordination,
+    /// Two nodes that offer SHARES and IPS. The first has all keys.
+    Sharing,
     /// Two nodes that offer HEDGE.
     Hedging,
     /// The same, and the client repeats `lww` writes.
@@ -169,6 +171,7 @@ impl<'a> Session<'a> {
         let welcome = match setup {
             Setup::FourNodes => topology::four_nodes(),
             Setup::Hedging | Setup::RepeatWrites => topology::hedging_pair(),
+            Setup::Sharing => topology::sharing_pair(),
             Setup::Coordination => topology::coordinating_node(),
             _ => topology::single_node(),
         };
@@ -183,6 +186,7 @@ impl<'a> Session<'a> {
             | Setup::FourNodes
             | Setup::Hedging
             | Setup::RepeatWrites
+            | Setup::Sharing
             | Setup::Coordination => {}
             Setup::Fingerprint => {
                 // As after a rotation of the cluster's key: the known authority vouches for a newer one.
@@ -230,6 +234,7 @@ impl<'a> Session<'a> {
                 | Setup::FourNodes
                 | Setup::Hedging
                 | Setup::RepeatWrites
+                | Setup::Sharing
                 | Setup::Coordination => "rules 1 and 4, connect to a given address",
                 Setup::Fingerprint => "rules 1 and 2, log in with a fingerprint",
                 Setup::CaFile => "rule 2, prefer a CA file to a fingerprint",
@@ -284,6 +289,8 @@ impl<'a> Session<'a> {
             (FEATURE_HEDGE, "the driver does not request HEDGE"),
             (FEATURE_ADD, "the driver does not request ADD"),
             (FEATURE_WATCH, "the driver does not request WATCH"),
+            (FEATURE_SHARES, "the driver does not request SHARES"),
+            (FEATURE_IPS, "the driver does not request IPS"),
         ] {
             if welcome.features & feature != 0 && !links.iter().any(|it| it.has(feature)) {
                 self.exemption = Some(exemption);

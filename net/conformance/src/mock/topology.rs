@@ -3,9 +3,10 @@
 use annulus_model::{OriginId, crc};
 use annulus_wire::DecodeContext;
 use annulus_wire::hello::{
-    FEATURE_ADD, FEATURE_CHANGES, FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_HEDGE, FEATURE_ITEMS,
-    FEATURE_MAP, FEATURE_MOMENT, FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS, FEATURE_WATCH,
-    GrowthLimits, Limits, Node, NodeLocation, Replica, Run, VERSION, Welcome,
+    FEATURE_ADD, FEATURE_CHANGES, FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_HEDGE, FEATURE_IPS,
+    FEATURE_ITEMS, FEATURE_MAP, FEATURE_MOMENT, FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS,
+    FEATURE_SHARES, FEATURE_WATCH, GrowthLimits, Limits, Node, NodeLocation, Replica, Run, VERSION,
+    Welcome,
 };
 
 /// The top bits of these two are set, which exposes signed arithmetic.
@@ -64,6 +65,11 @@ pub(crate) fn hedging_pair() -> Welcome {
 pub(crate) fn coordinating_node() -> Welcome {
     let node = single_node();
     Welcome { features: node.features | FEATURE_ADD | FEATURE_WATCH, ..node }
+}
+
+pub(crate) fn sharing_pair() -> Welcome {
+    let pair = welcome(&[LOCAL_DC; 2], 1, all_partitions_on(1));
+    Welcome { features: pair.features | FEATURE_SHARES | FEATURE_IPS, ..pair }
 }
 
 pub(crate) fn all_partitions_on(node: u32) -> Vec<Run> {

@@ -2,9 +2,10 @@
 //!
 //! Invariant: no file stays open. A counter that cannot be read keeps its last value.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use annulus_engine::timing::{SchedulerDelays, ThreadProbe, ThreadUsage};
 
@@ -12,15 +13,32 @@ use crate::cpu_time;
 
 /// The counters of the thread that uses this.
 pub(super) struct KernelProbe {
-    /// `cpu.stat` of the cgroup whose CPU quota applies, if there is a quota.
-    cpu_stat: Option<PathBuf>,
+    /// The last readings of the cgroups whose CPU quotas have applied most recently.
+    throttled_nanos: RefCell<BTreeMap<PathBuf, u64>>,
     last: Cell<SchedulerDelays>,
 }
 
 impl KernelProbe {
     pub(super) fn new() -> KernelProbe {
-        let cpu_stat = annulus_tuning::host::cpu_quota_cgroup().map(|dir| dir.join("cpu.stat"));
-        KernelProbe { cpu_stat, last: Cell::default() }
+        KernelProbe { throttled_nanos: RefCell::default(), last: Cell::default() }
+    }
+
+    /// How long the cgroup or one above it was throttled since the last call. A higher quota above can be used up too,
+    /// because other processes share it.
+    fn newly_throttled_nanos(&self, cgroup: &Path) -> u64 {
+        let before = self.throttled_nanos.take();
+        let can_have_quota =
+            |dir: &&Path| ["cpu.max", "cpu.cfs_quota_us"].iter().any(|it| dir.join(it).exists());
+        let mut longest = 0;
+        for dir in cgroup.ancestors().take_while(can_have_quota) {
+            let last = before.get(dir).copied().unwrap_or(0);
+            let cpu_stat = fs::read_to_string(dir.join("cpu.stat")).unwrap_or_default();
+            let nanos = throttled_nanos(&cpu_stat).unwrap_or(last);
+            // The counter begins again when the controller is enabled again.
+            longest = longest.max(nanos.checked_sub(last).unwrap_or(nanos));
+            self.throttled_nanos.borrow_mut().insert(dir.to_owned(), nanos);
+        }
+        longest
     }
 }
 
@@ -40,11 +58,13 @@ impl ThreadProbe for KernelProbe {
 
     fn delays(&self) -> SchedulerDelays {
         let schedstat = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-        let cpu_stat = self.cpu_stat.as_ref().and_then(|path| fs::read_to_string(path).ok());
-        let (last, cpu_stat) = (self.last.get(), cpu_stat.unwrap_or_default());
+        // A quota can be set, and the process moved to another cgroup, at any time.
+        let cgroup = annulus_tuning::host::cpu_quota_cgroup();
+        let (last, new_nanos) =
+            (self.last.get(), cgroup.map_or(0, |it| self.newly_throttled_nanos(&it)));
         self.last.set(SchedulerDelays {
             run_queue_nanos: run_queue_nanos(&schedstat).unwrap_or(last.run_queue_nanos),
-            throttled_nanos: throttled_nanos(&cpu_stat).unwrap_or(last.throttled_nanos),
+            throttled_nanos: last.throttled_nanos.saturating_add(new_nanos),
         });
         self.last.get()
     }
@@ -66,6 +86,21 @@ fn throttled_nanos(cpu_stat: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn throttling_of_each_level_is_counted_once() {
+        let (root, probe) = (tempfile::tempdir().unwrap(), KernelProbe::new());
+        let own = root.path().join("own");
+        fs::create_dir(&own).unwrap();
+        let readings = [[0, 5], [0, 5], [7, 5], [7, 2]].map(|counters| {
+            for (dir, nanos) in [root.path(), &own].into_iter().zip(counters) {
+                fs::write(dir.join("cpu.max"), "").unwrap();
+                fs::write(dir.join("cpu.stat"), format!("throttled_time {nanos}")).unwrap();
+            }
+            probe.newly_throttled_nanos(&own)
+        });
+        assert_eq!(readings, [5, 0, 7, 2]);
+    }
 
     #[test]
     fn scheduler_delays_are_parsed_in_nanoseconds() {

@@ -54,6 +54,7 @@ mod serve;
 mod shell;
 mod signals;
 mod slow;
+mod systemd;
 mod tips;
 mod top;
 mod user;

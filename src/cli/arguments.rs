@@ -120,6 +120,7 @@ pub(crate) enum Command {
     /// Check this host and propose a configuration, or size a cluster.
     #[command(after_help = "Examples:\n  \
         annulus doctor --data-dir /srv/annulus\n  \
+        sudo annulus doctor --config /etc/annulus.toml\n  \
         annulus doctor --plan --reads 9M --writes 1M --data 100TB\n\n\
         The exit code is 0 if this host can run a node, and 1 if it cannot.")]
     Doctor(Box<DoctorArguments>),

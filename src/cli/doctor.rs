@@ -3,6 +3,8 @@
 //! Invariant: creates nothing but a probe file that it removes. The checks are in `tuning`, and in the server's own start;
 //! this file prints them. Exits with 0 if a node can run with this configuration, else with 1.
 
+mod service;
+
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::Path;
@@ -23,6 +25,7 @@ use annulus_tuning::numa::Numa;
 use serde_json::json;
 
 use crate::cli::arguments::DoctorArguments;
+use crate::cli::doctor::service::Checker;
 use crate::cli::output::{Output, finish, print_error};
 use crate::cli::{Exit, Failure, Outcome, plan};
 use crate::config::{Config, DATA_DIR_DEFAULT, Flags};
@@ -35,6 +38,13 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
         let ratio = arguments.flags.upper_ratio.unwrap_or_default();
         return plan::run(&arguments.plan, ratio, arguments.json);
     }
+    match service::delegate(&arguments) {
+        Checker::Unit(outcome) => outcome,
+        Checker::Caller(finding) => check(arguments, finding),
+    }
+}
+
+fn check(arguments: DoctorArguments, service_finding: Option<Finding>) -> Outcome {
     let flags = arguments.flags.over_file(arguments.config.as_deref()).map_err(Failure::usage)?;
     let host = Host::probe();
     let kernel = Kernel::probe();
@@ -82,7 +92,7 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
         }
     }
     findings.extend(placement);
-    findings.extend(start_findings);
+    findings.extend(start_findings.into_iter().chain(service_finding));
     if let Err(refusal) = &resolved {
         findings.push(Finding {
             area: "configuration",
@@ -148,16 +158,23 @@ fn probe_disk(dir: &Path) -> (DiskProfile, Option<Finding>) {
 /// Runs the checks of a start. Returns the number of shards if the data directory fixes it.
 #[cfg(feature = "uring")]
 fn check_start(config: &Config, flags: &Flags) -> (Option<u32>, Vec<Finding>) {
-    use crate::server::{Preflight, Source};
+    use crate::cli::systemd::volumes;
+    use crate::server::Source;
 
-    let found = Preflight::run(config, Source { given: flags.clone(), file: None });
+    let (found, node_addresses) =
+        annulus_server::internal::preflight(config, Source { given: flags.clone(), file: None });
     let finding = |grade, fact: &str, remedy: &str| Finding {
         area: "start",
         grade,
         fact: fact.to_owned(),
         remedy: remedy.to_owned(),
     };
-    let refusals = found.refusals.iter().map(ToString::to_string);
+    let dirs = annulus_config::data_dirs::split(&config.data_dir);
+    let missing = service::is_inside().then(|| volumes::find_missing(&dirs)).flatten();
+    let refusals = missing
+        .iter()
+        .map(ToString::to_string)
+        .chain(found.refusals.iter().map(ToString::to_string));
     let mut findings: Vec<Finding> = refusals
         .map(|text| {
             let (fact, remedy) =
@@ -165,6 +182,15 @@ fn check_start(config: &Config, flags: &Flags) -> (Option<u32>, Vec<Finding>) {
             finding(Grade::Fatal, fact, remedy)
         })
         .collect();
+    if !node_addresses.is_empty() {
+        let addresses = Vec::from_iter(node_addresses.iter().map(ToString::to_string)).join(", ");
+        let fact = format!("a node with another data directory is running on {addresses}");
+        findings.push(finding(
+            Grade::Costly,
+            &fact,
+            "stop that node before you start this one, or choose other ports",
+        ));
+    }
     if findings.is_empty() {
         let fact = match found.is_running {
             true => "a node is running in the data directory",

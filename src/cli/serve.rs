@@ -11,6 +11,7 @@ use annulus_tuning::host::Host;
 
 use crate::cli::arguments::ServeArguments;
 use crate::cli::pre_stop::exit_lock;
+use crate::cli::systemd::volumes;
 use crate::cli::{Exit, Failure, Outcome};
 use crate::config::Config;
 use crate::logging;
@@ -32,6 +33,9 @@ pub(super) fn run(arguments: ServeArguments) -> Outcome {
     config.accept_loss = arguments.accept_loss;
     config.standalone = arguments.standalone;
     config.speak_next = arguments.speak_next;
+    if std::env::var_os("NOTIFY_SOCKET").is_some() {
+        await_volumes(&config)?;
+    }
     // Only a first start needs the file, but a mistake must not stay hidden until a disk is lost.
     if let Some(file) = &flags.cluster_secret_file {
         cluster_secret::read(file).map_err(|error| Failure::of_option(error.to_string()))?;
@@ -73,4 +77,17 @@ pub(super) fn run(arguments: ServeArguments) -> Outcome {
     }
     exit_lock::wait_for_hook(&data_dir);
     Ok(Exit::Success)
+}
+
+fn await_volumes(config: &Config) -> Result<(), Failure> {
+    let dirs = data_dirs::split(&config.data_dir);
+    volumes::wait(&dirs).map_err(|missing| Failure::new(Exit::NotStarted, missing.to_string()))?;
+    // The working directory may now be hidden under its volume.
+    match std::env::current_dir().and_then(std::env::set_current_dir) {
+        Err(error) if dirs.iter().any(|dir| dir.is_relative()) => Err(Failure::new(
+            Exit::NotStarted,
+            format!("cannot open the working directory: {error}"),
+        )),
+        _ => Ok(()),
+    }
 }

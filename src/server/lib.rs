@@ -29,6 +29,7 @@ mod pause;
 mod pinning;
 mod preflight;
 mod service_error;
+mod service_manager;
 mod services;
 mod settings;
 mod snapshots;
@@ -39,6 +40,13 @@ mod thread;
 mod tls;
 mod watch;
 
+/// For the `annulus` program only.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::preflight::preflight;
+    pub use crate::service_manager::report_status;
+}
+
 use std::fmt;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, mpsc};
@@ -48,7 +56,6 @@ use annulus_engine::driver::{ThreadOptions, start_shard};
 use annulus_net::driver::{ListenerKind, Mesh, listen, listen_for_peers};
 use annulus_tuning::host::Host;
 use annulus_tuning::numa::Numa;
-use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::Signals;
 
@@ -59,13 +66,14 @@ use crate::node::addresses;
 use crate::node::health::Phase;
 use crate::node::{Node, State};
 use crate::pause::pause;
+use crate::pinning::keeper::{AffinityKeeper, ShardRegistry};
 use crate::pinning::{Pinning, ShardCores};
 #[doc(hidden)]
 pub use crate::preflight::Preflight;
 pub use crate::settings::Source;
 use crate::start::{bootstrap, drives, first_start, recycle, retire, roll_call};
 use crate::thread::ShardStart;
-use crate::watch::{StopWatch, Watch, describe};
+use crate::watch::{StopWatch, Watch, describe, service_status};
 use crate::watch::{allocator, disk_probe, scale};
 use annulus_admin::Admin;
 use annulus_config::Config;
@@ -141,6 +149,7 @@ fn serve_and_log(
 ) -> Result<(), ServeError> {
     let served = serve_until_stopped(config, source, exit_listener);
     if let Err(error) = &served {
+        service_manager::report_status(&format!("failed: {error}"));
         logging::log_fatal(&error.to_string());
         logging::finish(LOG_TIMEOUT_MIN);
     }
@@ -207,20 +216,22 @@ fn serve_until_stopped(
         allocator::keep_arenas_for(host.cores_allowed.len());
     }
     let first_cores = pinning.of(0, config.shard_count(None));
-    let mut threads = vec![(0, start_thread(first, first_cores, &sender)?)];
-    let mut watch = Watch::new();
+    let affinity = AffinityKeeper::new(Arc::clone(&pinning));
+    let registry = affinity.registry();
+    node.service_manager.starting("opening the data directory");
+    let mut threads = vec![(0, start_thread(first, first_cores, &registry, &sender)?)];
+    let (mut watch, mut is_reload_due) = (Watch::new(affinity), false);
     let identity = loop {
         match next(&receiver, &mut threads, &node, &mut watch) {
             MainEvent::Identity(identity) => break *identity,
             MainEvent::Ended(_, Err(error)) => return Err(ServeError::new(error)),
             MainEvent::Outdated(what) => return Err(ServeError::new(what)),
             MainEvent::Stop(why) => return finish(&node, threads, &receiver, why),
-            MainEvent::Ended(_, Ok(()))
-            | MainEvent::Ready { .. }
-            | MainEvent::Prepared
-            | MainEvent::Reload => {}
+            MainEvent::Ended(_, Ok(())) | MainEvent::Ready { .. } | MainEvent::Prepared => {}
+            MainEvent::Reload => is_reload_due = true,
         }
     };
+    node.service_manager.starting("opening the shards and replaying the commit log");
     let shards = identity.shard_count;
     // An existing directory, or the cluster, may have another number of shards than the configuration.
     if pinning.of(0, shards) != first_cores
@@ -255,7 +266,7 @@ fn serve_until_stopped(
                 .collect::<Result<_, annulus_engine::Error>>()
                 .map_err(ServeError::new)?,
         };
-        threads.push((index, start_thread(start, pinning.of(index, shards), &sender)?));
+        threads.push((index, start_thread(start, pinning.of(index, shards), &registry, &sender)?));
     }
     // Besides the shards: the admission to the cluster, and the end of its bootstrap.
     node.end_bootstrap();
@@ -294,7 +305,8 @@ fn serve_until_stopped(
                 let _ = finish(&node, threads, &receiver, &what);
                 return Err(ServeError::new(what));
             }
-            MainEvent::Identity(_) | MainEvent::Reload => {}
+            MainEvent::Reload => is_reload_due = true,
+            MainEvent::Identity(_) => {}
         }
     }
     let admin = match config.admin_listen {
@@ -342,7 +354,11 @@ fn serve_until_stopped(
         "annulus ready client={client} peer={peer} admin={admin_address}{redis} shards={shards} data={data}"
     ));
     tracing::info!(%client, %admin_address, shards, "serving");
-    notify_systemd(&[NotifyState::Ready]);
+    node.service_manager.describe(|| service_status(&node));
+    node.service_manager.ready();
+    if is_reload_due {
+        let _ = sender.send(MainEvent::Reload);
+    }
 
     let ended = loop {
         match next(&receiver, &mut threads, &node, &mut watch) {
@@ -357,16 +373,18 @@ fn serve_until_stopped(
                 break Err(format!("shard {shard}: {what}"));
             }
             MainEvent::Reload => {
-                let now = NotifyState::monotonic_usec_now().ok();
-                let all: Vec<_> = [NotifyState::Reloading].into_iter().chain(now).collect();
-                notify_systemd(&all);
+                node.service_manager.reloading();
                 node.settings.reload();
                 node.changed();
-                notify_systemd(&[NotifyState::Ready]);
+                node.service_manager.ready();
             }
             MainEvent::Identity(_) | MainEvent::Ready { .. } | MainEvent::Prepared => {}
         }
     };
+    let is_dismissed = node.is_to_stop() || node.is_removed();
+    if is_dismissed {
+        node.service_manager.dismissed();
+    }
     let why = ended.as_ref().map_or_else(String::as_str, |why| *why);
     let finished = finish(&node, threads, &receiver, why);
     *exit_listener = node.exit_listener().and_then(|listener| listener.try_clone().ok());
@@ -380,15 +398,10 @@ fn serve_until_stopped(
     drop(admin);
     backup_thread.iter().for_each(schedule::finish);
     match ended {
+        // The errors are in the log. After a failure, a supervisor would restart the node during its repair.
+        _ if is_dismissed => Ok(()),
         Err(what) => Err(ServeError::new(what)),
         Ok(_) => finished,
-    }
-}
-
-/// Tells systemd, if that has started the node.
-fn notify_systemd(state: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(state) {
-        tracing::warn!(%error, "cannot notify the service manager");
     }
 }
 
@@ -462,6 +475,7 @@ fn joined(thread: Thread) -> Result<(), NodeError> {
 fn start_thread(
     start: ShardStart,
     cores: ShardCores<'_>,
+    registry: &ShardRegistry,
     sender: &mpsc::Sender<MainEvent>,
 ) -> Result<Thread, ServeError> {
     let index = start.index;
@@ -473,8 +487,9 @@ fn start_thread(
         ..ThreadOptions::default()
     };
     let end_sender = sender.clone();
-    let sender = sender.clone();
+    let (sender, registry) = (sender.clone(), registry.clone());
     let main = move |ring, runtime| async move {
+        registry.add_this_thread(index);
         let ended = thread::run(start, ring, runtime, &sender).await;
         // The main thread runs until every shard has ended.
         let _ = end_sender.send(MainEvent::Ended(index, ended));
@@ -497,7 +512,7 @@ fn finish(
     let begun = Instant::now();
     node.check_directories();
     tracing::info!(why, "stopping");
-    notify_systemd(&[NotifyState::Stopping]);
+    node.service_manager.stopping(why);
     let ended = drain(node, threads, receiver);
     archive::store_last_writes(node, ARCHIVE_TIMEOUT.saturating_sub(begun.elapsed()));
     let seconds = begun.elapsed().as_secs_f32();

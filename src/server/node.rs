@@ -35,6 +35,7 @@ use crate::node::drives::{Drive, FileSystem};
 use crate::node::health::ShardHealth;
 use crate::node::monitor::Monitor;
 use crate::service_error::ServiceError;
+use crate::service_manager::ServiceManager;
 use crate::settings::{self, Settings};
 use crate::tls::security::Security;
 use annulus_admin::{Detail, HealthReport, Source};
@@ -215,6 +216,7 @@ pub(crate) struct Node {
     inboxes: RwLock<Vec<Option<Inbox>>>,
     gauges: Gauges,
     monitor: Monitor,
+    pub(crate) service_manager: ServiceManager,
     security: Security,
     clock: Arc<NodeClock>,
     started: std::time::Instant,
@@ -257,6 +259,7 @@ impl Node {
             inboxes: RwLock::default(),
             gauges: Gauges::default(),
             monitor: Monitor::default(),
+            service_manager: ServiceManager::new(),
             clock: Arc::new(NodeClock::new(host_clocks(), ClockState::Right)),
             started: std::time::Instant::now(),
         })

@@ -6,6 +6,8 @@
 //!   mask. Otherwise all nodes on a host would choose the same first cores and leave the others idle.
 //! - Pinned or not, a shard stays on one NUMA node, unless the operator has chosen where memory comes from.
 
+pub(crate) mod keeper;
+
 use std::io;
 use std::os::unix::thread::JoinHandleExt;
 use std::thread::JoinHandle;
@@ -14,6 +16,11 @@ use annulus_tuning::host::Host;
 use annulus_tuning::numa::Numa;
 
 use annulus_config::{Config, data_dirs};
+
+/// The cores in one word of a `cpu_set_t`.
+const BITS: usize = libc::c_ulong::BITS as usize;
+/// The most cores that Linux supports.
+const CORES_MAX: usize = 8192;
 
 /// The cores of a node's shards.
 pub(super) struct Pinning {
@@ -83,10 +90,7 @@ impl Pinning {
 
     /// Moves the running thread of a shard.
     pub(super) fn repin<T>(&self, thread: &JoinHandle<T>, cores: ShardCores<'_>) -> io::Result<()> {
-        let set = cpu_set(match &cores.pinned {
-            Some(core) => std::slice::from_ref(core),
-            None => cores.group.unwrap_or(&self.mask),
-        });
+        let set = cpu_set(cores.of_own_thread().unwrap_or(&self.mask));
         let (thread, size) = (thread.as_pthread_t(), size_of_val(&*set));
         // SAFETY: the thread has not been joined, because its handle exists. `set` has `size` readable
         // bytes, and at least the size and alignment of a `cpu_set_t`.
@@ -98,6 +102,11 @@ impl Pinning {
 }
 
 impl ShardCores<'_> {
+    /// The cores of the shard's own thread; `None` is the whole mask.
+    fn of_own_thread(&self) -> Option<&[usize]> {
+        self.pinned.as_ref().map(std::slice::from_ref).or(self.group)
+    }
+
     /// Whether the shard stays on the NUMA node that has these cores.
     pub(super) fn is_within(self, cores: &[usize]) -> bool {
         let core = self.pinned.or_else(|| self.group?.first().copied());
@@ -130,9 +139,24 @@ fn may_set_affinity() -> bool {
 
 /// Restricts the calling thread to these cores.
 fn set_affinity(cores: &[usize]) -> io::Result<()> {
+    set_affinity_of(0, cores)
+}
+
+/// The cores of a thread of this process, ascending. Thread 0 is the caller.
+fn affinity(thread: libc::pid_t) -> io::Result<Vec<usize>> {
+    let mut set: [libc::c_ulong; CORES_MAX / BITS] = [0; CORES_MAX / BITS];
+    // SAFETY: `set` has that many writable bytes, and at least the size and alignment of a `cpu_set_t`.
+    if unsafe { libc::sched_getaffinity(thread, size_of_val(&set), set.as_mut_ptr().cast()) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    let words = set.iter().rposition(|word| *word != 0).map_or(0, |last| last + 1);
+    Ok((0..words * BITS).filter(|core| set[core / BITS] & (1 << (core % BITS)) != 0).collect())
+}
+
+fn set_affinity_of(thread: libc::pid_t, cores: &[usize]) -> io::Result<()> {
     let set = cpu_set(cores);
     // SAFETY: `set` has that many readable bytes, and at least the size and alignment of a `cpu_set_t`.
-    match unsafe { libc::sched_setaffinity(0, size_of_val(&*set), set.as_ptr().cast()) } {
+    match unsafe { libc::sched_setaffinity(thread, size_of_val(&*set), set.as_ptr().cast()) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
@@ -140,7 +164,6 @@ fn set_affinity(cores: &[usize]) -> io::Result<()> {
 
 /// A `cpu_set_t`, extended if a core requires it.
 fn cpu_set(cores: &[usize]) -> Vec<libc::c_ulong> {
-    const BITS: usize = libc::c_ulong::BITS as usize;
     let mut set = vec![0; size_of::<libc::cpu_set_t>() * 8 / BITS];
     for core in cores {
         set.resize(set.len().max(core / BITS + 1), 0);

@@ -15,7 +15,7 @@
 pub(crate) mod bootstrap;
 pub(crate) mod claim;
 mod confirmation;
-mod directory;
+pub(crate) mod directory;
 pub(crate) mod drives;
 pub(crate) mod first_start;
 pub(crate) mod formation;
@@ -23,7 +23,7 @@ mod former_peers;
 pub(crate) mod initial;
 mod join;
 mod options;
-mod probe;
+pub(crate) mod probe;
 pub(crate) mod recycle;
 pub(crate) mod retire;
 pub(crate) mod roll_call;

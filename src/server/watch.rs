@@ -1,7 +1,7 @@
 //! Supervision by the main thread: detects shards whose loop does not run and disk writes that do not complete, and
 //! logs what a stop waits for.
 //!
-//! Invariant: it only observes, wakes and reports, and never touches the disk, so it continues when the disk stalls.
+//! Invariant: it never waits for a shard or touches the disk, so it continues when the disk stalls.
 
 pub(crate) mod allocator;
 pub(crate) mod disk_probe;
@@ -11,8 +11,9 @@ pub(crate) mod traffic;
 
 use std::time::{Duration, Instant};
 
-use crate::node::Node;
 use crate::node::health::ShardHealth;
+use crate::node::{Node, State};
+use crate::pinning::keeper::AffinityKeeper;
 use crate::watch::traffic::TrafficMeter;
 
 /// Interval of the checks.
@@ -52,6 +53,7 @@ pub(super) struct Watch {
     /// The probe of each drive.
     probes: Vec<Stall>,
     traffic: TrafficMeter,
+    affinity: AffinityKeeper,
 }
 
 #[expect(clippy::disallowed_methods, reason = "the main thread's own time")]
@@ -60,9 +62,16 @@ fn now() -> Instant {
 }
 
 impl Watch {
-    pub(super) fn new() -> Watch {
+    pub(super) fn new(affinity: AffinityKeeper) -> Watch {
         let (probes, traffic) = (Vec::new(), TrafficMeter::default());
-        Watch { next: now() + CHECK_INTERVAL, loops: Vec::new(), logs: Vec::new(), probes, traffic }
+        Watch {
+            next: now() + CHECK_INTERVAL,
+            loops: Vec::new(),
+            logs: Vec::new(),
+            probes,
+            traffic,
+            affinity,
+        }
     }
 
     /// To be called often; acts once a second.
@@ -76,6 +85,13 @@ impl Watch {
         self.check_drives(node);
         self.traffic.tick(now, node);
         node.monitor().log_change(node);
+        if let Some(identity) = node.identity() {
+            self.affinity.check(identity.shard_count);
+        }
+        match node.state() {
+            State::Starting => node.service_manager.limit_start(),
+            _ => node.service_manager.describe(|| service_status(node)),
+        }
     }
 
     fn check_drives(&mut self, node: &Node) {
@@ -128,6 +144,17 @@ impl Watch {
             // The loop of a shard that only sleeps runs after this, and the next check notices it.
             node.wake_all();
         }
+    }
+}
+
+/// The status line of a node that has started.
+pub(super) fn service_status(node: &Node) -> String {
+    if let Some(reason) = node.monitor().unready_reason(node) {
+        return format!("not ready: {reason}");
+    }
+    match node.monitor().report(node) {
+        Some(report) => format!("serving; the cluster is {}", report.cluster.state.name()),
+        None => "serving".to_owned(),
     }
 }
 

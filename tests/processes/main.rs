@@ -55,6 +55,7 @@ mod restore;
 mod scale;
 mod secured;
 mod self_healing;
+mod service;
 mod space;
 mod split;
 mod support;

@@ -71,7 +71,7 @@ fn get_started_runs() {
 #[test]
 #[ignore = "needs root"]
 fn host_checks_and_capacity_plans_run() {
-    let [_package, _container, check] = blocks("docs/operating/install.md");
+    let [_package, check] = blocks("docs/operating/install.md");
     let [tune] = blocks("docs/operating/tuning.md");
     let [small_plan, large_plan] = blocks("docs/operating/capacity.md");
     run(&[&check, &tune, &small_plan, &large_plan]);

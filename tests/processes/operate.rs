@@ -4,7 +4,6 @@
 #![expect(clippy::disallowed_methods, reason = "processes take real time")]
 
 use std::fs;
-use std::os::unix::net::UnixDatagram;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -168,25 +167,4 @@ fn largest_namespace_and_hottest_key_are_reported() {
     assert!(top.text().contains("photos") && top.text().contains("1 node,"), "{}", top.text());
     let (status, cluster) = node.http("GET /cluster HTTP/1.1\r\nHost: localhost\r\n\r\n");
     assert!(status == 200 && cluster.contains("\"ready\":\"ready\""), "{cluster}");
-}
-
-#[test]
-fn systemd_is_notified_of_readiness_and_shutdown() {
-    let dir = scratch();
-    let path = dir.path().join("notify");
-    let socket = UnixDatagram::bind(&path).unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-    let variable = format!("NOTIFY_SOCKET={}", path.display());
-    let node = Setup::new(dir.path().join("a")).under(&["env", &variable]).start();
-    let next = || {
-        let mut bytes = [0; 500];
-        let size = socket.recv(&mut bytes).unwrap();
-        String::from_utf8_lossy(&bytes[..size]).trim().to_owned()
-    };
-    assert_eq!(next(), "READY=1");
-    node.signal(libc::SIGHUP);
-    assert!(next().starts_with("RELOADING=1\nMONOTONIC_USEC="));
-    assert_eq!(next(), "READY=1");
-    let _ = node.terminate();
-    assert_eq!(next(), "STOPPING=1");
 }

@@ -248,6 +248,12 @@ fn doctor_fails_where_serve_fails() {
         setup.clone().with("listen", &address).with("peer-listen", &peer).doctor()["can_serve"],
         true
     );
+    let beside = setup
+        .at(dir.path().join("new"))
+        .with("listen", &address)
+        .with("peer-listen", &peer)
+        .doctor();
+    assert!(beside["can_serve"] == true && beside.to_string().contains(&peer), "{beside}");
     let _ = server.terminate();
 
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();

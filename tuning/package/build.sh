@@ -69,6 +69,7 @@ build_programs() {
     install -D -m 644 -t "$tree/usr/share/zsh/vendor-completions" "$work/extras/completions/_annulus"
     install -D -m 644 -t "$tree/usr/share/fish/vendor_completions.d" "$work/extras/completions/annulus.fish"
     install -D -m 644 -t "$tree/usr/lib/systemd/system" "$here/annulus.service"
+    install -D -t "$tree/usr/lib/annulus" "$here/service-hook"
     install -D -m 644 -t "$tree/usr/share/doc/annulus" "$out"/doc/* "$root/tuning/alerts.yml" "$root/tuning/dashboard.json"
     # Only an example: neither unpacking nor dpkg may replace /etc/annulus.toml.
     mkdir "$tree/usr/share/annulus"

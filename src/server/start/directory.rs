@@ -90,7 +90,7 @@ async fn make_room(disk: &RingDisk, dir: &Path) {
 }
 
 /// The directories of the shards.
-pub(super) fn shards(dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn shards(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let is_shard = |path: &PathBuf| {
         path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("shard-"))
     };

@@ -150,6 +150,7 @@ impl Newcomer<'_> {
                     return Ok(Formed::New(Box::new(begun)));
                 }
                 Round::Waiting(reason) => {
+                    self.node.service_manager.waiting(&reason);
                     let is_recent = |(last, at): &(String, Instant)| {
                         *last == reason && at.elapsed() < LOG_INTERVAL
                     };

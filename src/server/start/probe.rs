@@ -108,6 +108,17 @@ pub(super) fn find_member(node: &Node, addresses: &[String], access: Access) -> 
     Probe { replies: [reply].into_iter().chain(others).take(addresses.len()).collect(), detail }
 }
 
+/// Whether a node serves at this address, even if it requires a login.
+pub(crate) fn is_node(address: std::net::SocketAddr) -> bool {
+    let options = ClientOptions {
+        timeout: TIMEOUT,
+        connect_timeout: TIMEOUT,
+        ..ClientOptions::new([address.to_string()])
+    };
+    let error = BlockingClient::connect_with(options, Access::default()).err();
+    error.is_none_or(|it| matches!(JoinFailure::of(&it), JoinFailure::Denied | JoinFailure::Busy))
+}
+
 /// The reply of a member, and the name of its cluster. Only a node with a cluster name needs the details.
 fn describe(node: &Node, client: &BlockingClient) -> client::Result<(Reply, String)> {
     #[derive(Deserialize)]

@@ -116,6 +116,9 @@ fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(
                 "another node runs on an outdated copy of its data directory; waiting for it to stop"
             );
         }
+        node.service_manager.waiting(
+            "waiting for the other nodes to confirm that no node runs on a copied data directory",
+        );
         crate::pause::pause(Duration::from_millis(ROUND_PAUSE_MS.into()));
     }
 }

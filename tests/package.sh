@@ -5,31 +5,17 @@
 set -euo pipefail
 root="$(cd "$(dirname "$0")/.." && pwd)"
 source "$root/.ci/tools.sh"
+source "$root/tests/debian.sh"
 work="$(mktemp -d)"
-release=trixie
-
-# bootstrap DIRECTORY: writes a minimal Debian system to DIRECTORY/root.tar.
-bootstrap() {
-    local status=0
-    need debootstrap && mkdir "$1" || return
-    # The mounts of an interrupted debootstrap end with their namespace.
-    as_root unshare --mount debootstrap --variant=minbase --include=ca-certificates "$release" "$work/debian" \
-        >"$work/log" 2>&1 &&
-        as_root tar -C "$work/debian" --numeric-owner --one-file-system --exclude='*.deb' -c . >"$1/root.tar" ||
-        status=$?
-    [ "$status" = 0 ] || tail "$work/log"
-    as_root rm -rf --one-file-system "$work/debian"
-    return "$status"
-}
 
 # The build uses the caller's Cargo, so only the installation runs as root.
 if [ "$1" != --install ]; then
     trap 'rm -rf "$work"' EXIT
     need dpkg-deb:dpkg python3 strip:binutils systemd-analyze:systemd
-    cached "debian-$release" bootstrap
+    base="$(debian_tar)"
     # The default compression would take a minute for programs of a debug build.
     DPKG_DEB_COMPRESSOR_LEVEL=0 "$root/tuning/package/build.sh" --only programs --out "$work/package" "$1"
-    as_root "$0" --install "$work/package" "$cache/debian-$release/root.tar"
+    as_root "$0" --install "$work/package" "$base"
     exit
 fi
 package="$2"

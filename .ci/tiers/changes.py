@@ -43,7 +43,7 @@ def select(paths: Sequence[str]) -> list[Step]:
     modules: set[str] = set()
     for path in paths:
         steps, named = [step for step in STEPS if matches(path, step.paths)], process_modules(path)
-        if path in SHARED or not (steps or named or path in UNCHECKED):
+        if path in SHARED or not (steps or named or matches(path, UNCHECKED)):
             return list(STEPS)
         selected.update(steps)
         modules.update(named)

@@ -19,7 +19,7 @@ from pathlib import Path
 from . import changes, runner, sources
 from .release import Progress, long_steps
 from .runner import Outcome, Result, RunError, Step
-from .steps import BUILD, QUICK, STEPS
+from .steps import BUILD, QUICK, STEPS, VM
 
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or "target")
 LOGS = TARGET / "ci"
@@ -39,7 +39,7 @@ def main() -> int:
         if arguments.list:
             print("".join(f"{step.name:20} {step.command}\n" for step in steps), end="")
             if arguments.tier == "release":
-                print("then batches of seeds for each scenario, new cases of the property tests, and each fuzz target")
+                print("then the VM, seeds for each scenario, new cases of the property tests, and each fuzz target")
             return 0
         with Run() as run:
             return 0 if (run.release(steps) if arguments.tier == "release" else run.steps(steps)) else 1
@@ -68,9 +68,9 @@ def parse() -> argparse.Namespace:
     tiers.add_parser("quick", help="formatting, Clippy, the tidy test and the unit tests")
     changed = tiers.add_parser("changed", help="the lints and suites that test the changed paths")
     changed.add_argument("base", nargs="?", help="the commit to compare with [default: origin/main, or else main]")
-    only = tiers.add_parser("only", help="the named steps of the full run")
-    only.add_argument("names", nargs="+", metavar="STEP", choices=[step.name for step in STEPS])
-    tiers.add_parser("release", help="all checks, the whole availability table, new seeds and fuzzing; resumes")
+    only = tiers.add_parser("only", help="the named steps of the full run, or the VM")
+    only.add_argument("names", nargs="+", metavar="STEP", choices=[step.name for step in (*STEPS, VM)])
+    tiers.add_parser("release", help="all checks, a VM, the whole availability table, new seeds and fuzzing; resumes")
     for command in parser, *tiers.choices.values():
         command.add_argument("--list", action="store_true", default=argparse.SUPPRESS, help="only print the steps")
     return parser.parse_args(namespace=argparse.Namespace(list=False))
@@ -79,7 +79,7 @@ def parse() -> argparse.Namespace:
 def steps_of(arguments: argparse.Namespace) -> list[Step]:
     steps = list(QUICK if arguments.tier == "quick" else STEPS)
     if arguments.tier == "only":
-        steps = [step for step in STEPS if step.name in arguments.names]
+        steps = [step for step in (*STEPS, VM) if step.name in arguments.names]
     elif arguments.tier == "release":
         # That step only warns. The batches of seeds replace it.
         steps = [step for step in STEPS if step.name != "new-seeds"]

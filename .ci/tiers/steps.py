@@ -34,8 +34,8 @@ TEST_INPUTS = (
     "tuning/alerts.yml",
     "tuning/dashboard.json",
 )
-# No step reads these files. Any other path that matches no step, such as Cargo.lock, selects all steps.
-UNCHECKED = (".gitignore", "bench/rivals/Cargo.lock")
+# No step of the full run reads these files. Any other path that matches no step, such as Cargo.lock, selects all steps.
+UNCHECKED = (".gitignore", "bench/rivals/Cargo.lock", "tests/vm/*")
 # These paths select all steps, although they match some.
 SHARED = (".ci/tiers/steps.py", ".ci/tiers/runner.py")
 
@@ -113,7 +113,7 @@ STEPS = (
         "package",
         Lane.MAIN,
         'tests/package.sh "$built"',
-        ("tests/package.sh", "tuning/package/*", "src/cli/extras.rs", "LICENSE-*"),
+        ("tests/package.sh", "tests/debian.sh", "tuning/package/*", "src/cli/extras.rs", "LICENSE-*"),
     ),
     # In the build directory: the checks count reads from a disk, and TMPDIR may be in memory.
     Step(
@@ -157,6 +157,9 @@ STEPS = (
     ),
     Step("new-seeds", Lane.IDLE, "sample_new_seeds", ("tests/swarm.sh", "tests/src/bin/swarm.rs")),
 )
+
+# Too slow for the full run, because the VM may have to be emulated.
+VM = Step("vm", Lane.MAIN, 'tests/vm/run.sh "$built"')
 
 QUICK = (
     *(step for step in STEPS if step.name in ("format", "clippy", "tidy")),

@@ -28,3 +28,10 @@ pub use annulus_client::{bounded, changes_reader, client_connection, tls};
 pub use annulus_wire as wire;
 #[doc(hidden)]
 pub use annulus_wire::{address, hex, login};
+
+/// Items for the other crates of Annulus. They can change in any release.
+#[cfg_attr(doc, doc(hidden))]
+pub mod internal {
+    pub use crate::redis::rdb::entry::{Entry, FIELD_OVERHEAD, Field, HashBuilder, Limits, Value};
+    pub use crate::redis::rdb::{RdbError, Record, Snapshot, is_snapshot};
+}

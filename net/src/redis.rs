@@ -12,6 +12,7 @@ pub mod expiry;
 pub mod glob;
 pub mod hash;
 pub mod number;
+pub(crate) mod rdb;
 pub mod reply;
 pub mod request;
 pub mod table;

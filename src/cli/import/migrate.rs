@@ -1,7 +1,7 @@
 //! Imports the databases of Redis or Valkey into the namespaces of the Redis port.
 //!
 //! ```text
-//! rdb.rs    a snapshot        \                             / convert.rs -> the writes of `import`
+//! Snapshot  a snapshot        \                             / convert.rs -> the writes of `import`
 //!                              entry.rs: keys and notices --
 //! live.rs   a running server  /                             \ report.rs: what is not copied
 //! ```
@@ -16,7 +16,6 @@ mod comparison;
 mod convert;
 mod entry;
 mod live;
-mod rdb;
 mod report;
 mod watch;
 
@@ -25,6 +24,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use annulus_engine::model::limits::{KEY_SIZE_MAX, VALUE_SIZE_CEILING};
 use annulus_net::client::{BlockingClient, BlockingNamespace, Error};
+use annulus_net::internal::{RdbError, Snapshot};
 use annulus_net::wire::Status;
 use annulus_node::commands::REDIS_CREATE;
 use annulus_node::metadata::redis::{DATABASES, database_of, namespace_of};
@@ -32,7 +32,7 @@ use indicatif::ProgressBar;
 use serde_json::json;
 
 pub(super) use crate::cli::import::migrate::live::is_url;
-pub(super) use crate::cli::import::migrate::rdb::is_snapshot;
+pub(super) use annulus_net::internal::is_snapshot;
 
 use crate::cli::arguments::ImportArguments;
 use crate::cli::import::checkpoint::Checkpoint;
@@ -40,7 +40,6 @@ use crate::cli::import::input::{InputFile, Peeked};
 use crate::cli::import::migrate::convert::convert;
 use crate::cli::import::migrate::entry::{Item, Limits, Notice};
 use crate::cli::import::migrate::live::{Dialer, LiveSource, SourceUrl};
-use crate::cli::import::migrate::rdb::{RdbError, Snapshot};
 use crate::cli::import::migrate::report::{Report, Skip, keys};
 use crate::cli::import::migrate::watch::WatchedSource;
 use crate::cli::import::{
@@ -65,7 +64,7 @@ pub(super) fn from_snapshot(
     let open = |unpacked: Peeked| -> Result<Source<'_>, Failure> {
         let failure = |error: RdbError| Failure::usage(format!("{} {error}", file.name));
         let mut snapshot = Snapshot::open(unpacked, limits).map_err(failure)?;
-        Ok(Box::new(move || snapshot.next().map_err(failure)))
+        Ok(Box::new(move || Ok(snapshot.next_record().map_err(failure)?.map(Item::from))))
     };
     if file.is_stream() {
         // The checksum is at the end, after the keys have been stored.

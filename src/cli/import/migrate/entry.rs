@@ -2,15 +2,8 @@
 //!
 //! Invariant: a value is never larger than the [`Limits`], so a source's memory does not depend on its data.
 
-/// Bytes that a stored hash needs for each field, besides its name and value.
-pub(super) const FIELD_OVERHEAD: usize = 8;
-
-/// The largest key and value that a source reads, in bytes.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Limits {
-    pub(super) key_size_max: usize,
-    pub(super) value_size_max: usize,
-}
+use annulus_net::internal::Record;
+pub(super) use annulus_net::internal::{Entry, FIELD_OVERHEAD, Field, HashBuilder, Limits, Value};
 
 /// The next thing that a source has found.
 #[derive(Debug, PartialEq, Eq)]
@@ -19,68 +12,14 @@ pub(super) enum Item {
     Notice(Notice),
 }
 
-/// A Redis key.
-#[derive(Debug, PartialEq, Eq, Hash)]
-pub(super) struct Entry {
-    pub(super) database: u64,
-    /// A key above the limit is cut off one byte beyond the limit.
-    pub(super) key: Vec<u8>,
-    pub(super) value: Value,
-    pub(super) expiry_unix_ms: Option<i64>,
-}
-
-/// The value of a Redis key.
-#[derive(Debug, PartialEq, Eq, Hash)]
-pub(super) enum Value {
-    String(Vec<u8>),
-    Hash(Vec<Field>),
-    /// A string or hash above the limit.
-    TooLarge,
-    /// A value of the type with this name.
-    Other(String),
-    /// The server refused to return the value, with this error code.
-    Unreadable(String),
-    /// The key expired or was deleted while it was read.
-    Gone,
-}
-
-impl Value {
-    /// A string, unless it is too large.
-    pub(super) fn string(bytes: Vec<u8>, limits: Limits) -> Value {
-        if bytes.len() > limits.value_size_max { Value::TooLarge } else { Value::String(bytes) }
-    }
-}
-
-/// A field of a hash.
-#[derive(Debug, PartialEq, Eq, Hash)]
-pub(super) struct Field {
-    pub(super) name: Vec<u8>,
-    pub(super) value: Vec<u8>,
-    pub(super) expiry_unix_ms: Option<i64>,
-}
-
-/// Collects the fields of a hash, and discards them once they exceed the limit.
-pub(super) struct HashBuilder {
-    fields: Vec<Field>,
-    size: usize,
-    size_max: usize,
-}
-
-impl HashBuilder {
-    pub(super) fn new(limits: Limits) -> HashBuilder {
-        HashBuilder { fields: Vec::new(), size: 0, size_max: limits.value_size_max }
-    }
-
-    pub(super) fn push(&mut self, field: Field) {
-        let size = FIELD_OVERHEAD + field.name.len() + field.value.len();
-        self.size = self.size.saturating_add(size);
-        if self.size <= self.size_max {
-            self.fields.push(field);
+impl From<Record> for Item {
+    fn from(record: Record) -> Item {
+        match record {
+            Record::Key(entry) => Item::Key(entry),
+            Record::Functions => Item::Notice(Notice::Functions),
+            Record::ClusterSnapshot => Item::Notice(Notice::ClusterSnapshot),
+            Record::LogBase => Item::Notice(Notice::LogBase),
         }
-    }
-
-    pub(super) fn finish(self) -> Value {
-        if self.size > self.size_max { Value::TooLarge } else { Value::Hash(self.fields) }
     }
 }
 

@@ -9,8 +9,9 @@
 //! over values of other types. Records have no size prefix, so an unknown type ends the reading.
 //!
 //! Invariant: for any input, memory is bounded by the [`Limits`] and each step consumes input. The end is reported
-//! only after the checksum has matched. The fuzz target compiles this module with only `entry.rs` beside it.
+//! only after the checksum has matched.
 
+pub(crate) mod entry;
 mod input;
 mod packed;
 mod skip;
@@ -20,9 +21,9 @@ mod tests;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 
+use self::entry::{Entry, Field, HashBuilder, Limits, Value};
 use self::input::Input;
 use self::packed::Packing;
-use super::entry::{Entry, Field, HashBuilder, Item, Limits, Notice, Value};
 
 /// The newest versions that are read. Redis 8.8 writes 14, and Valkey 9.1 writes 80. The following version of each
 /// only adds types, which are refused where they occur.
@@ -46,7 +47,8 @@ const END: u8 = 255;
 
 /// Why a snapshot cannot be read. The message follows the name of the file.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RdbError {
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum RdbError {
     #[error("cannot be read: {0}")]
     Read(io::Error),
     #[error("is cut off after {0} bytes; copy the snapshot again")]
@@ -70,6 +72,19 @@ pub(super) enum RdbError {
          dump.rdb, or copy from the running server"
     )]
     TrailingData,
+}
+
+/// A key of a snapshot, or a notice about the whole snapshot.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Record {
+    /// A key of any type.
+    Key(Entry),
+    /// The snapshot contains Redis functions.
+    Functions,
+    /// The snapshot is from one node of a Redis Cluster.
+    ClusterSnapshot,
+    /// The snapshot is the base of a Redis log (AOF).
+    LogBase,
 }
 
 /// Valkey 9 has its own header, and assigns other meanings to the codes that Redis added after version 11.
@@ -102,7 +117,7 @@ fn parse_header(header: &[u8]) -> Option<(Dialect, u32)> {
 
 /// Whether a file that starts with these bytes is a snapshot. The opcode after the header rules out text. A failed copy
 /// can end before that opcode, or be empty, and is recognized by its name.
-pub(crate) fn is_snapshot(name: &str, head: &[u8]) -> bool {
+pub fn is_snapshot(name: &str, head: &[u8]) -> bool {
     match head.get(9) {
         Some(opcode) => *opcode >= 0xf5 && parse_header(&head[..9]).is_some(),
         None => name.ends_with(".rdb") || name.ends_with(".rdb.gz"),
@@ -110,7 +125,7 @@ pub(crate) fn is_snapshot(name: &str, head: &[u8]) -> bool {
 }
 
 /// Reads the keys of a snapshot.
-pub(super) struct Snapshot<R> {
+pub struct Snapshot<R> {
     input: Input<R>,
     dialect: Dialect,
     version: u32,
@@ -120,7 +135,7 @@ pub(super) struct Snapshot<R> {
 
 impl<R: Read> Snapshot<R> {
     /// Reads the header.
-    pub(super) fn open(file: R, limits: Limits) -> Result<Snapshot<R>, RdbError> {
+    pub fn open(file: R, limits: Limits) -> Result<Snapshot<R>, RdbError> {
         let mut input = Input::new(file);
         let header = parse_header(&input.array::<9>()?);
         let (dialect, version) = header.ok_or_else(|| input.damaged("invalid header"))?;
@@ -135,7 +150,7 @@ impl<R: Read> Snapshot<R> {
     }
 
     /// The next key or notice, or `None` at the verified end. A notice may be repeated.
-    pub(super) fn next(&mut self) -> Result<Option<Item>, RdbError> {
+    pub fn next_record(&mut self) -> Result<Option<Record>, RdbError> {
         let mut expiry_unix_ms = None;
         loop {
             let input = &mut self.input;
@@ -153,22 +168,22 @@ impl<R: Read> Snapshot<R> {
                 KEY_METADATA if self.dialect == Dialect::Redis => skip::key_metadata(input)?,
                 FUNCTION => {
                     input.skip_string()?;
-                    return Ok(Some(Item::Notice(Notice::Functions)));
+                    return Ok(Some(Record::Functions));
                 }
                 SLOT_INFO => {
                     input.skip_lengths(3)?;
-                    return Ok(Some(Item::Notice(Notice::ClusterSnapshot)));
+                    return Ok(Some(Record::ClusterSnapshot));
                 }
                 PROPERTY => match (input.string(32)?.as_slice(), input.string(32)?.as_slice()) {
-                    (b"slot-info", _) => return Ok(Some(Item::Notice(Notice::ClusterSnapshot))),
-                    (b"aof-base", b"1") => return Ok(Some(Item::Notice(Notice::LogBase))),
+                    (b"slot-info", _) => return Ok(Some(Record::ClusterSnapshot)),
+                    (b"aof-base", b"1") => return Ok(Some(Record::LogBase)),
                     _ => {}
                 },
                 code if code > self.type_max() => return Err(self.input.unknown_type(code)),
                 code => {
                     let key = self.input.string(self.limits.key_size_max)?;
                     let (database, value) = (self.database, self.value(code)?);
-                    return Ok(Some(Item::Key(Entry { database, key, value, expiry_unix_ms })));
+                    return Ok(Some(Record::Key(Entry { database, key, value, expiry_unix_ms })));
                 }
             }
         }

@@ -1,6 +1,6 @@
 //! Snapshots from real servers, damaged snapshots, and old encodings.
 
-#[path = "../../../../../tests/fuzz/src/rdb.rs"]
+#[path = "../../../../tests/fuzz/src/rdb.rs"]
 mod check;
 
 use std::collections::BTreeMap;
@@ -18,20 +18,20 @@ const EXPIRY: i64 = 4_102_444_800_000;
 
 /// A file of the fuzz corpus. `tests/fuzz/write-rdb.sh` shows the keys of those from real servers.
 fn fixture(name: &str) -> Vec<u8> {
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus/rdb");
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus/rdb");
     std::fs::read(corpus.join(name)).unwrap()
 }
 
-fn read(file: impl Read, limits: Limits) -> Result<Vec<Item>, RdbError> {
+fn read(file: impl Read, limits: Limits) -> Result<Vec<Record>, RdbError> {
     let mut snapshot = Snapshot::open(file, limits)?;
-    std::iter::from_fn(|| snapshot.next().transpose()).collect()
+    std::iter::from_fn(|| snapshot.next_record().transpose()).collect()
 }
 
 /// The values and expiry times by database and key, with the fields of hashes sorted.
-fn keys(items: Vec<Item>) -> BTreeMap<(u64, Vec<u8>), (Value, Option<i64>)> {
+fn keys(items: Vec<Record>) -> BTreeMap<(u64, Vec<u8>), (Value, Option<i64>)> {
     let mut keys = BTreeMap::new();
     for item in items {
-        let Item::Key(mut entry) = item else { continue };
+        let Record::Key(mut entry) = item else { continue };
         if let Value::Hash(fields) = &mut entry.value {
             fields.sort_by(|a, b| a.name.cmp(&b.name));
         }
@@ -60,7 +60,7 @@ fn snapshots_of_real_servers_are_read_exactly() {
         let bytes = fixture(name);
         assert!(is_snapshot("backup", &bytes));
         let items = read(bytes.as_slice(), LIMITS).unwrap();
-        assert!(items.contains(&Item::Notice(Notice::Functions)));
+        assert!(items.contains(&Record::Functions));
         let mut found = keys(items);
         let mut take = |database, key: &[u8]| found.remove(&(database, key.to_vec())).unwrap();
         let x = |count| "x".repeat(count);
@@ -189,7 +189,7 @@ fn every_truncation_and_changed_byte_is_detected() {
 
 #[test]
 fn fuzz_corpus_stays_within_the_limits() {
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus/rdb");
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus/rdb");
     let files = Vec::from_iter(std::fs::read_dir(corpus).unwrap().map(|it| it.unwrap().path()));
     assert!(files.len() >= 2);
     files.iter().for_each(|path| assert_bounded(&std::fs::read(path).unwrap(), LIMITS));

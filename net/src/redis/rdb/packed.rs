@@ -8,7 +8,7 @@
 //!
 //! Invariant: every access is checked, and `None` means that the bytes are invalid. Pure.
 
-use super::super::entry::{Field, HashBuilder};
+use super::entry::{Field, HashBuilder};
 
 const END: u8 = 0xff;
 

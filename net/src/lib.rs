@@ -32,6 +32,8 @@ pub use annulus_wire::{address, hex, login};
 /// Items for the other crates of Annulus. They can change in any release.
 #[cfg_attr(doc, doc(hidden))]
 pub mod internal {
+    pub use crate::redis::change::dump::{dump, restore};
     pub use crate::redis::rdb::entry::{Entry, FIELD_OVERHEAD, Field, HashBuilder, Limits, Value};
+    pub use crate::redis::rdb::payload::assert_payload_bounded;
     pub use crate::redis::rdb::{RdbError, Record, Snapshot, is_snapshot};
 }

@@ -31,7 +31,7 @@ class Connection:
 
     def pipeline(self, commands: list[Command]) -> list[Any]:
         lines = (f"*{len(it)}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n" for word in it) for it in commands)
-        self.socket.sendall("".join(lines).encode())
+        self.socket.sendall("".join(lines).encode("latin-1"))
         replies = [self.reply() for _ in commands]
         return [sorted(reply) if it[0] == "KEYS" else reply for it, reply in zip(commands, replies, strict=True)]
 
@@ -156,11 +156,35 @@ def steps(rng: random.Random) -> list[tuple[int, list[Command]]]:
     return [(0, watch), (1, between), (0, transaction(rng, key))]
 
 
+def exchange_payloads(rng: random.Random, ours: Connection, theirs: Connection) -> None:
+    """Restores the payloads of each server in both, with valid and invalid options."""
+    texts = ["", "7", "-70000", "\xff\0", "abc" * 9000, rng.randbytes(20_000).decode("latin-1")]
+    fields = [f"field{number}" for number in range(600)]
+    cases = [(["SET", "from", text], ["GET", "to"]) for text in texts]
+    for count, values in (1, texts), (40, texts[:4]), (600, texts[:4]), (8, texts):
+        pairs = [word for field in fields[:count] for word in (field, rng.choice(values))]
+        cases.append((["HSET", "from", *pairs], ["HMGET", "to", *fields]))
+    options = ["0", "0", f"{YEAR_2100_MS} ABSTTL REPLACE", "0 replace FREQ 5", "1 ABSTTL REPLACE", "-1", "x", "0 NOW"]
+    options += ["0 FREQ 256", "0 IDLETIME -1", "0 IDLETIME 1 FREQ 1", "0 IDLETIME", "0 IDLETIME 9"]
+    for write, read in cases:
+        for source in ours, theirs:
+            payload = source.pipeline([["DEL", "from"], write, ["DUMP", "from"]])[2].decode("latin-1")
+            commands = [["DEL", "from", "to"], ["DUMP", "to"], ["RESTORE", "to", "0", payload[1:]]]
+            for ttl, *rest in map(str.split, options):
+                commands += [["RESTORE", "to", ttl, payload, *rest], read, ["PEXPIRETIME", "to"]]
+            script = "return redis.call('RESTORE', KEYS[1], 0, redis.call('DUMP', KEYS[1]), 'REPLACE')"
+            commands += [["EVAL", script, "1", "to"], read]
+            commands += [["MULTI"], ["DEL", "to"], ["RESTORE", "to", "0", payload], read, ["DEL", "to"], ["EXEC"]]
+            found, expected = ours.pipeline(commands)[1:], theirs.pipeline(commands)[1:]
+            assert found == expected and found[2] == "+OK", f"RESTORE of {payload[:40]!r}"
+
+
 def compare(annulus: tuple[str, int], redis: str, seed: int, rounds: int) -> int:
     rng, count = random.Random(seed), 0
     pairs = [(Connection(annulus), Connection(redis)) for _ in range(2)]
     for connection in pairs[0]:
         assert connection.pipeline([["FLUSHALL"]]) == ["+OK"]
+    exchange_payloads(random.Random(seed), *pairs[0])
     for number in range(rounds):
         for index, commands in steps(rng):
             found, expected = (connection.pipeline(commands) for connection in pairs[index])

@@ -4,6 +4,7 @@
 //! fails has changed nothing.
 
 mod bits;
+pub(crate) mod dump;
 mod hashes;
 mod strings;
 mod times;

@@ -20,6 +20,11 @@ pub const MAGIC: [u8; 16] = [
 pub struct Hash(Vec<(Vec<u8>, Vec<u8>)>);
 
 impl Hash {
+    /// No name may occur twice.
+    pub(super) fn of_distinct(fields: Vec<(Vec<u8>, Vec<u8>)>) -> Hash {
+        Hash(fields)
+    }
+
     /// Reads a stored value; `None` if it is no hash.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Hash> {

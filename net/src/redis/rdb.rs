@@ -6,7 +6,8 @@
 //! ```
 //!
 //! `input.rs` decodes lengths and strings, `packed.rs` the compact encodings of small hashes, and `skip.rs` passes
-//! over values of other types. Records have no size prefix, so an unknown type ends the reading.
+//! over values of other types. Records have no size prefix, so an unknown type ends the reading. `payload.rs`
+//! reads and writes a single value.
 //!
 //! Invariant: for any input, memory is bounded by the [`Limits`] and each step consumes input. The end is reported
 //! only after the checksum has matched.
@@ -14,6 +15,7 @@
 pub(crate) mod entry;
 mod input;
 mod packed;
+pub(crate) mod payload;
 mod skip;
 #[cfg(test)]
 mod tests;
@@ -223,7 +225,7 @@ impl<R: Read> Snapshot<R> {
     }
 
     fn plain_hash(&mut self, expiry: FieldExpiry) -> Result<Value, RdbError> {
-        let (input, size_max) = (&mut self.input, self.limits.value_size_max);
+        let input = &mut self.input;
         let mut hash = HashBuilder::new(self.limits);
         for _ in 0..input.length()? {
             let mut expiry_unix_ms = None;
@@ -231,7 +233,7 @@ impl<R: Read> Snapshot<R> {
                 let offset = input.length()?;
                 expiry_unix_ms = (offset != 0).then(|| base_ms.saturating_add_unsigned(offset));
             }
-            let (name, value) = (input.string(size_max)?, input.string(size_max)?);
+            let (name, value) = (input.string(hash.room())?, input.string(hash.room())?);
             if let FieldExpiry::After = expiry {
                 expiry_unix_ms = Some(input.time_ms()?).filter(|time| *time != -1);
             }

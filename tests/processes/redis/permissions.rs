@@ -60,6 +60,8 @@ fn transaction_with_a_forbidden_command_applies_nothing() {
         "FLUSHDB",
         "FLUSHALL",
         "DELIFEQ k 1",
+        "DUMP k",
+        "RESTORE k 0 x",
         "EVAL 'return 1' 0",
         "SCRIPT FLUSH",
         "SELECT 1|SET k 2",

@@ -623,7 +623,8 @@ pub(super) fn extended_rule(verb: ExtendedVerb) -> RedisRule {
         | ExtendedVerb::EvalRo
         | ExtendedVerb::Evalsha
         | ExtendedVerb::EvalshaRo => RedisRule::Database(right::READ),
-        ExtendedVerb::Delifeq => RedisRule::Database(right::WRITE),
+        ExtendedVerb::Delifeq | ExtendedVerb::Restore => RedisRule::Database(right::WRITE),
+        ExtendedVerb::Dump => RedisRule::Database(right::READ),
     }
 }
 

@@ -464,7 +464,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if let Err(what) = check_keys(command, arguments) {
             return refuse(session, out, &what.to_string());
         }
-        if let Some(outcome) = quota::check(self, session, namespace, Some(command), out) {
+        if let Some(outcome) =
+            quota::check(self, session, namespace, Some(TableEntry::Plain(command)), out)
+        {
             return outcome;
         }
         let begun = match command.class {

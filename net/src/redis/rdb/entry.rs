@@ -84,6 +84,11 @@ impl HashBuilder {
         }
     }
 
+    /// The bytes that further fields may have. A reader need not decompress more than that.
+    pub(super) fn room(&self) -> usize {
+        self.size_max.saturating_sub(self.size)
+    }
+
     /// The hash, unless it is too large.
     pub fn finish(self) -> Value {
         if self.size > self.size_max { Value::TooLarge } else { Value::Hash(self.fields) }

@@ -8,7 +8,7 @@ use std::io::{BufRead as _, BufReader, ErrorKind, Read};
 use super::RdbError;
 
 /// The table of CRC-64/Jones, with the reflected polynomial.
-const CRC_TABLE: [u64; 256] = {
+static CRC_TABLE: [u64; 256] = {
     let mut table = [0; 256];
     let mut index = 0;
     while index < 256 {
@@ -22,6 +22,13 @@ const CRC_TABLE: [u64; 256] = {
     }
     table
 };
+
+/// Extends a checksum by these bytes. The checksum of no bytes is 0.
+pub(super) fn append_crc(crc: u64, bytes: &[u8]) -> u64 {
+    let add =
+        |crc: u64, byte: &u8| CRC_TABLE[usize::from(crc.to_le_bytes()[0] ^ byte)] ^ (crc >> 8);
+    bytes.iter().fold(crc, add)
+}
 
 /// The first byte of an LZF-compressed string. The three values below it begin integers.
 const LZF: u8 = 0xc3;
@@ -61,10 +68,7 @@ impl<R: Read> Input<R> {
                 Err(error) => return Err(RdbError::Read(error)),
             };
             let count = buffered.len().min(usize::try_from(size).unwrap_or(usize::MAX));
-            for byte in &buffered[..count] {
-                let index = self.checksum.to_le_bytes()[0] ^ byte;
-                self.checksum = CRC_TABLE[usize::from(index)] ^ (self.checksum >> 8);
-            }
+            self.checksum = append_crc(self.checksum, &buffered[..count]);
             receive(&buffered[..count]);
             self.reader.consume(count);
             self.offset += count as u64;
@@ -171,8 +175,9 @@ impl<R: Read> Input<R> {
             let distance = usize::from(u16::from_be_bytes([low, self.byte()?])) + 1;
             let from = bytes.len().checked_sub(distance).ok_or_else(|| self.damaged(INVALID))?;
             // The source may overlap the bytes that it produces.
-            for at in from..from + count + 2 {
-                bytes.push(bytes[at]);
+            let goal = bytes.len() + count + 2;
+            while bytes.len() < goal {
+                bytes.extend_from_within(from..bytes.len().min(from + goal - bytes.len()));
             }
         }
         let produced = bytes.len() as u64;

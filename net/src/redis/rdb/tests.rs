@@ -199,6 +199,15 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(3000))]
 
     #[test]
+    fn arbitrary_payloads_stay_within_the_limits(
+        code in prop_oneof![Just(0u8), Just(4), 0u8..30],
+        value in prop::collection::vec(prop_oneof![4 => 0u8..4, 1 => 0xc0u8..0xc4, 1 => any::<u8>()], 0..12),
+        size_max in 0usize..60,
+    ) {
+        payload::assert_payload_bounded(&[&[code], &value[..]].concat(), size_max);
+    }
+
+    #[test]
     fn mutated_snapshots_stay_within_the_limits(
         is_valkey: bool,
         value_size_max in 0usize..6000,

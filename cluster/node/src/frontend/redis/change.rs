@@ -168,11 +168,14 @@ impl Change {
 
     /// Whether it can add many more bytes to the value than its arguments have.
     pub(super) fn may_generate_bytes(&self) -> bool {
-        self.has_script()
-            || self
-                .commands
-                .iter()
-                .any(|it| matches!(it.0.verb(), Some(Verb::Setbit | Verb::Setrange)))
+        self.commands.iter().any(|(command, _)| {
+            matches!(
+                command,
+                KeyCommand::Script(_)
+                    | KeyCommand::Restore
+                    | KeyCommand::Plain(Verb::Setbit | Verb::Setrange)
+            )
+        })
     }
 
     /// Bytes of its key and arguments.

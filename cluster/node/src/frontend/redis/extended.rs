@@ -11,11 +11,13 @@ use annulus_net::redis::table::Class;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ExtendedVerb {
     Delifeq,
+    Dump,
     Eval,
     EvalRo,
     Evalsha,
     EvalshaRo,
     Latency,
+    Restore,
     Script,
     Slowlog,
 }
@@ -34,11 +36,13 @@ pub struct ExtendedCommand {
 /// The Redis commands that are not in `annulus_net::redis::table`.
 pub static EXTENDED_COMMANDS: &[ExtendedCommand] = &[
     ExtendedCommand { verb: ExtendedVerb::Delifeq, name: "delifeq", arity: 3 },
+    ExtendedCommand { verb: ExtendedVerb::Dump, name: "dump", arity: 2 },
     ExtendedCommand { verb: ExtendedVerb::Eval, name: "eval", arity: -3 },
     ExtendedCommand { verb: ExtendedVerb::EvalRo, name: "eval_ro", arity: -3 },
     ExtendedCommand { verb: ExtendedVerb::Evalsha, name: "evalsha", arity: -3 },
     ExtendedCommand { verb: ExtendedVerb::EvalshaRo, name: "evalsha_ro", arity: -3 },
     ExtendedCommand { verb: ExtendedVerb::Latency, name: "latency", arity: -2 },
+    ExtendedCommand { verb: ExtendedVerb::Restore, name: "restore", arity: -4 },
     ExtendedCommand { verb: ExtendedVerb::Script, name: "script", arity: -2 },
     ExtendedCommand { verb: ExtendedVerb::Slowlog, name: "slowlog", arity: -2 },
 ];
@@ -69,7 +73,8 @@ impl ExtendedCommand {
     #[must_use]
     pub fn class(&self) -> Option<Class> {
         match self.verb {
-            ExtendedVerb::Delifeq => Some(Class::Key),
+            ExtendedVerb::Delifeq | ExtendedVerb::Restore => Some(Class::Key),
+            ExtendedVerb::Dump => Some(Class::Read),
             ExtendedVerb::Latency | ExtendedVerb::Slowlog => Some(Class::Connection),
             ExtendedVerb::Eval
             | ExtendedVerb::EvalRo
@@ -88,7 +93,7 @@ impl ExtendedCommand {
     /// The indices of the keys among the arguments.
     pub(crate) fn keys(&self, arguments: Arguments<'_>) -> Result<Range<usize>, KeyCountError> {
         match self.verb {
-            ExtendedVerb::Delifeq => Ok(1..2),
+            ExtendedVerb::Delifeq | ExtendedVerb::Dump | ExtendedVerb::Restore => Ok(1..2),
             ExtendedVerb::Latency | ExtendedVerb::Script | ExtendedVerb::Slowlog => Ok(0..0),
             ExtendedVerb::Eval
             | ExtendedVerb::EvalRo
@@ -100,7 +105,8 @@ impl ExtendedCommand {
     /// Appends the entry of COMMAND.
     pub(crate) fn describe(&self, reply: &mut Reply<'_>) {
         let (flags, key): (&[&str], i64) = match self.verb {
-            ExtendedVerb::Delifeq => (&["write"], 1),
+            ExtendedVerb::Delifeq | ExtendedVerb::Restore => (&["write"], 1),
+            ExtendedVerb::Dump => (&["readonly"], 1),
             ExtendedVerb::Eval | ExtendedVerb::Evalsha => (&["noscript", "movablekeys"], 0),
             ExtendedVerb::EvalRo | ExtendedVerb::EvalshaRo => {
                 (&["readonly", "noscript", "movablekeys"], 0)
@@ -118,7 +124,8 @@ impl ExtendedCommand {
         (0..3).for_each(|_| reply.integer(key));
         reply.array(1);
         reply.simple(match self.verb {
-            ExtendedVerb::Delifeq => "@write",
+            ExtendedVerb::Delifeq | ExtendedVerb::Restore => "@write",
+            ExtendedVerb::Dump => "@read",
             ExtendedVerb::Latency | ExtendedVerb::Slowlog => "@admin",
             _ => "@scripting",
         });

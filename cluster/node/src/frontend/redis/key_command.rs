@@ -4,6 +4,7 @@
 //! may write. So the arguments are all that another shard or node needs to run it. The exception is the script of a user
 //! without the permission `write`: it counts as a read, so its change is never sent to another shard.
 
+use annulus_net::internal::{dump, restore};
 use annulus_net::redis::change::{Call, Entry, apply};
 use annulus_net::redis::request::Arguments;
 use annulus_net::redis::table::{COMMANDS, Verb};
@@ -21,6 +22,8 @@ pub(super) const EVAL_WITHOUT_GROWTH: &[u8] = b"eval_without_growth";
 pub(crate) enum KeyCommand {
     Plain(Verb),
     Delifeq,
+    Dump,
+    Restore,
     Script(Writes),
 }
 
@@ -43,6 +46,8 @@ impl KeyCommand {
         };
         match verb {
             ExtendedVerb::Delifeq => Some(KeyCommand::Delifeq),
+            ExtendedVerb::Dump => Some(KeyCommand::Dump),
+            ExtendedVerb::Restore => Some(KeyCommand::Restore),
             ExtendedVerb::Eval => Some(KeyCommand::Script(Writes::Allowed)),
             ExtendedVerb::EvalRo => Some(KeyCommand::Script(Writes::ReadOnly)),
             ExtendedVerb::Evalsha
@@ -57,7 +62,7 @@ impl KeyCommand {
     pub(super) fn verb(&self) -> Option<Verb> {
         match self {
             KeyCommand::Plain(verb) => Some(*verb),
-            KeyCommand::Delifeq | KeyCommand::Script(_) => None,
+            _ => None,
         }
     }
 
@@ -65,7 +70,8 @@ impl KeyCommand {
     pub(super) fn writes(&self) -> bool {
         match self {
             KeyCommand::Plain(verb) => COMMANDS[*verb as usize].writes(),
-            KeyCommand::Delifeq => true,
+            KeyCommand::Delifeq | KeyCommand::Restore => true,
+            KeyCommand::Dump => false,
             KeyCommand::Script(writes) => matches!(writes, Writes::Allowed | Writes::WithoutGrowth),
         }
     }
@@ -77,6 +83,8 @@ impl KeyCommand {
             KeyCommand::Plain(Verb::Set) => compare::set(entry, call),
             KeyCommand::Plain(verb) => apply(*verb, entry, call),
             KeyCommand::Delifeq => compare::delete(entry, call),
+            KeyCommand::Dump => dump(entry, call),
+            KeyCommand::Restore => restore(entry, call),
             KeyCommand::Script(writes) => return script::run(writes, entry, call),
         }
         Ending::Completed

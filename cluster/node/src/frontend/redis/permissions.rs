@@ -186,6 +186,8 @@ fn authorize_queued_extended<D: Disk, R: Runtime>(
             Err(_) => Ok(()),
         },
         ExtendedVerb::Delifeq
+        | ExtendedVerb::Dump
+        | ExtendedVerb::Restore
         | ExtendedVerb::Eval
         | ExtendedVerb::EvalRo
         | ExtendedVerb::Evalsha

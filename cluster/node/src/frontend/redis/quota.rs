@@ -95,11 +95,11 @@ pub(super) fn demand(key_count: usize, arguments: Arguments<'_>) -> Demand {
     Demand { requests: key_count as u64, bytes: bytes as u64, ..Demand::default() }
 }
 
-fn grows(command: Option<&Command>, account: &Account) -> bool {
+fn grows(command: Option<TableEntry>, account: &Account) -> bool {
     // Each rename leaves one more tombstone.
     let adds_tombstone = |name| matches!(name, "rename" | "renamenx");
     command.filter(|it| it.writes()).is_some_and(|it| {
-        may_grow(it.name) || adds_tombstone(it.name) && account.is_full_of_tombstones()
+        may_grow(it.name()) || adds_tombstone(it.name()) && account.is_full_of_tombstones()
     })
 }
 
@@ -120,7 +120,7 @@ pub(super) fn check<D: Disk, R: Runtime>(
     handler: &mut RedisHandler<'_, D, R>,
     session: &mut RedisSession,
     namespace: NamespaceId,
-    command: Option<&Command>,
+    command: Option<TableEntry>,
     out: &mut Vec<u8>,
 ) -> Option<Begun> {
     select(handler.cx, session, namespace);
@@ -153,7 +153,8 @@ pub(super) fn check_transaction<D: Disk, R: Runtime>(
     }
     let (mut database, mut accounts) = (session.client.database, BTreeMap::new());
     for arguments in session.transaction.as_ref()?.commands.iter().map(OwnedArguments::as_ref) {
-        let command = table::find(arguments.get(0)).and_then(TableEntry::plain);
+        let row = table::find(arguments.get(0));
+        let command = row.and_then(TableEntry::plain);
         if command.is_some_and(|it| it.class == Class::Connection) {
             let selected = selected_database(arguments).filter(|_| !session.client.is_of_cluster);
             database = selected.unwrap_or(database);
@@ -161,7 +162,7 @@ pub(super) fn check_transaction<D: Disk, R: Runtime>(
             && let Some(account) = entry::account(handler.cx, namespace)
             && is_permitted(handler.cx, session, command, namespace)
         {
-            let grows = grows(command, &account);
+            let grows = grows(row, &account);
             accounts.entry(database).or_insert((account, false)).1 |= grows;
         }
     }

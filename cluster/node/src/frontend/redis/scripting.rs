@@ -1,4 +1,4 @@
-//! Begins the commands of `extended.rs`. EVAL, its variants and DELIFEQ become changes; SCRIPT works on the caches
+//! Begins the commands of `extended.rs`. Scripts and commands on a key become changes; SCRIPT works on the caches
 //! of all nodes.
 //!
 //! Invariant: a script reaches a change or a transaction only with its text, after that text has compiled on some
@@ -33,6 +33,7 @@ use crate::frontend::redis::script::{self, Digest, Reader, SourceError, Writes};
 use crate::frontend::redis::session::{Access, RedisSession};
 use crate::frontend::redis::slowlog::{Slowlog, SlowlogError};
 use crate::frontend::redis::step::{ScriptsStep, Step};
+use crate::frontend::redis::table::TableEntry;
 use crate::frontend::redis::turns::{ScriptClient, Waiter};
 use crate::frontend::redis::{Begun, RedisHandler, check_key, info, quota, refuse, script_sharing};
 use crate::frontend::reply_memory::ReplyKind;
@@ -114,7 +115,11 @@ fn uses_lua(
     let is_keyless = command.keys(arguments).is_ok_and(|keys| keys.is_empty());
     let is_cached = |it: &mut ShardScripts| it.find(Digest::of(arguments.get(1))).is_some();
     match command.verb {
-        ExtendedVerb::Delifeq | ExtendedVerb::Latency | ExtendedVerb::Slowlog => false,
+        ExtendedVerb::Delifeq
+        | ExtendedVerb::Dump
+        | ExtendedVerb::Restore
+        | ExtendedVerb::Latency
+        | ExtendedVerb::Slowlog => false,
         ExtendedVerb::Script => true,
         ExtendedVerb::Evalsha | ExtendedVerb::EvalshaRo => is_keyless,
         ExtendedVerb::Eval | ExtendedVerb::EvalRo => {
@@ -187,6 +192,8 @@ fn resolve(
 ) -> Result<OwnedArguments, Refusal> {
     let (is_digest, is_read_only) = match command.verb {
         ExtendedVerb::Delifeq
+        | ExtendedVerb::Dump
+        | ExtendedVerb::Restore
         | ExtendedVerb::Latency
         | ExtendedVerb::Script
         | ExtendedVerb::Slowlog => {
@@ -255,7 +262,9 @@ fn execute<D: Disk, R: Runtime>(
         return Ok(Begun::Later);
     };
     authorize_extended(handler.cx, session, command, namespace)?;
-    if let Some(outcome) = quota::check(handler, session, namespace, None, out) {
+    if let Some(outcome) =
+        quota::check(handler, session, namespace, Some(TableEntry::Extended(command)), out)
+    {
         return Ok(outcome);
     }
     let resolved = match resolve(&mut handler.connections.redis.scripts, command, arguments) {
@@ -271,7 +280,8 @@ fn execute<D: Disk, R: Runtime>(
     let access = if key_command.writes() && key.is_some() { Access::Change } else { Access::Read };
     let kind = key.map_or(ReplyKind::Final, |_| access.reply_kind());
     // A script that only reads runs as soon as its value arrives, so a connection has only one in flight.
-    if (access == Access::Read && !session.is_idle()) || !handler.may_read(session, kind, out) {
+    let runs_alone = access == Access::Read && matches!(key_command, KeyCommand::Script(_));
+    if (runs_alone && !session.is_idle()) || !handler.may_read(session, kind, out) {
         return Ok(Begun::Later);
     }
     let Some(key) = key else {

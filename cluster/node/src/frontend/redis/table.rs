@@ -52,6 +52,14 @@ impl TableEntry {
         }
     }
 
+    /// Whether the command changes data. False for scripts, whose commands are checked when they run.
+    pub(super) fn writes(self) -> bool {
+        match self {
+            TableEntry::Plain(command) => command.writes(),
+            TableEntry::Extended(command) => command.class() == Some(Class::Key),
+        }
+    }
+
     pub(super) fn plain(self) -> Option<&'static Command> {
         match self {
             TableEntry::Plain(command) => Some(command),

@@ -5,6 +5,7 @@
 
 use annulus_engine::model::WallMicros;
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
+use annulus_net::internal::{dump, restore};
 use annulus_net::redis::change::{self, Call, Data, Entry};
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
@@ -206,12 +207,17 @@ impl Target {
         call: Call<'_, '_>,
     ) -> std::result::Result<(), NotRun> {
         let arguments = call.arguments;
-        if command.verb != ExtendedVerb::Delifeq {
-            return Err(Refusal::NotAllowed.into());
-        }
+        let run: fn(&mut Entry, Call<'_, '_>) = match command.verb {
+            ExtendedVerb::Delifeq => compare::delete,
+            ExtendedVerb::Dump => |entry, call| dump(entry, call),
+            ExtendedVerb::Restore => restore,
+            _ => return Err(Refusal::NotAllowed.into()),
+        };
         self.check_key(command.name, arguments.get(1))?;
-        self.begin_write(command.name, arguments)?;
-        compare::delete(&mut self.entry, call);
+        if command.class() == Some(Class::Key) {
+            self.begin_write(command.name, arguments)?;
+        }
+        run(&mut self.entry, call);
         Ok(())
     }
 

@@ -26,6 +26,12 @@ fn permissions_apply_on_the_redis_port() {
     assert!(client.line("SET k w").starts_with("-NOPERM "));
     // For clients that only know a password.
     Client::new(address).expect_replies(&format!("AUTH shop:{secret}|GET k"), "+OK|$1|v");
+    client.expect_replies(
+        &format!("RESET|AUTH default shop:{secret}|ACL WHOAMI"),
+        "+RESET|+OK|$4|shop",
+    );
+    assert!(client.line(&format!("AUTH ann shop:{secret}")).starts_with("-WRONGPASS "));
+    assert_eq!(Client::new(address).line(&format!("HELLO 3 AUTH default shop:{secret}")), "%7");
 }
 
 /// Sends a transaction whose last command the user may not run.

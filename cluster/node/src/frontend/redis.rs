@@ -722,9 +722,12 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         worked
     }
 
-    /// Attributes a long loop iteration to scripts if they have used up their time.
+    /// Counts refused scripts, and attributes a long loop iteration to scripts if they have used up their time.
     #[inline]
     fn note_scripts(&self) {
+        if let refused @ 1.. = script::take_refused_count() {
+            self.cx.timings.counters().redis_refused_scripts += refused;
+        }
         if script::must_yield() {
             self.cx.timings.thread.stalls.name_rest("Redis scripts");
         }

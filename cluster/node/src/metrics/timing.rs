@@ -78,6 +78,7 @@ pub struct TimingMetrics {
     /// Further attempts of forwarded requests.
     pub(crate) forward_hedges: u64,
     pub(crate) redis_non_atomic_transactions: u64,
+    pub(crate) redis_refused_scripts: u64,
     /// Background reads that compete with those of requests.
     pub(crate) size_estimate_read_bytes: u64,
 }
@@ -93,6 +94,7 @@ impl TimingMetrics {
         self.replica_reads_saved += other.replica_reads_saved;
         self.forward_hedges += other.forward_hedges;
         self.redis_non_atomic_transactions += other.redis_non_atomic_transactions;
+        self.redis_refused_scripts += other.redis_refused_scripts;
         self.size_estimate_read_bytes += other.size_estimate_read_bytes;
         for (task, other) in &other.step_cpu {
             self.step_cpu.entry(*task).or_default().merge(other);
@@ -144,6 +146,8 @@ impl TimingMetrics {
         count("forward_hedges_total", help, self.forward_hedges);
         let help = "Redis transactions that used several keys.";
         count("redis_non_atomic_transactions_total", help, self.redis_non_atomic_transactions);
+        let help = "Redis scripts that needed another key or an unsupported command.";
+        count("redis_refused_scripts_total", help, self.redis_refused_scripts);
         let help = "Bytes scanned to estimate the sizes of namespaces.";
         count("size_estimate_read_bytes_total", help, self.size_estimate_read_bytes);
         text

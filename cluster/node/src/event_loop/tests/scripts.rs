@@ -163,3 +163,15 @@ fn strict_multi_refuses_exactly_the_transactions_that_are_not_atomic() {
     assert_eq!(last_line(&mut shard, "MULTI|PING|EXEC"), "+PONG");
     assert_eq!(last_line(&mut shard, "DEL a b"), ":2");
 }
+
+#[test]
+fn scripts_that_need_another_key_or_type_are_counted() {
+    let mut shard = RedisShard::new();
+    for (call, count) in
+        [("'get', KEYS[1]", 0), ("'get'", 0), ("'get', KEYS[2]", 1), ("'lpop', KEYS[1]", 2)]
+    {
+        shard.send(SHORT, &format!("EVAL \"return redis.pcall({call})\" 2 a b"));
+        (0..100).for_each(|_| shard.turn());
+        assert_eq!(shard.world.server.timing_metrics().redis_refused_scripts, count, "{call}");
+    }
+}

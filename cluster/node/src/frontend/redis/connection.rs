@@ -81,6 +81,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         is_admitted
     }
 
+    /// A client that has only a password sends `name:secret`, either without a name or as the user `default`.
     fn log_in(
         &self,
         session: &mut RedisSession,
@@ -88,6 +89,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         secret: &[u8],
     ) -> Result<(), &'static str> {
         let [name, secret] = [name, secret].map(|it| std::str::from_utf8(it).unwrap_or_default());
+        let (name, secret) = secret
+            .split_once(':')
+            .filter(|_| ["", "default"].contains(&name))
+            .unwrap_or((name, secret));
         let secret: Option<[u8; SECRET_SIZE]> = hex::decode(secret);
         let (gate, from) = (&self.connections.gate, session.client.caller.from);
         let found = gate.log_in(Port::Redis, from, name, secret.as_ref(), self.cx.wall);
@@ -95,18 +100,14 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         Ok(())
     }
 
-    /// `AUTH secret`, `AUTH name secret`; the first with `name:secret`, for clients that only know a password.
+    /// `AUTH secret`, `AUTH name secret`.
     fn auth(
         &self,
         session: &mut RedisSession,
         arguments: Arguments<'_>,
     ) -> Result<(), &'static str> {
         match arguments.len() {
-            2 => {
-                let whole = arguments.get(1);
-                let at = whole.iter().position(|byte| *byte == b':').unwrap_or(0);
-                self.log_in(session, &whole[..at], &whole[(at + 1).min(whole.len())..])
-            }
+            2 => self.log_in(session, b"default", arguments.get(1)),
             3 => self.log_in(session, arguments.get(1), arguments.get(2)),
             _ => Err("ERR syntax error"),
         }

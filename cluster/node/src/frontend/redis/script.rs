@@ -28,7 +28,7 @@ use annulus_net::hex;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 pub(crate) use crate::frontend::redis::script::interpreter::{
-    ITERATION_STEPS_MAX, begin_iteration, must_yield, run,
+    ITERATION_STEPS_MAX, begin_iteration, must_yield, run, take_refused_count,
 };
 
 /// Largest script. The compiler cannot be interrupted, and its time is quadratic for some expressions.

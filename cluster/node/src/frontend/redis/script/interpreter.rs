@@ -51,6 +51,9 @@ thread_local! {
     static CLOCK: Cell<Option<CpuClock>> = const { Cell::new(None) };
     /// The steps of all scripts since the loop iteration began.
     static STEPS: Cell<usize> = const { Cell::new(0) };
+    /// The refused scripts that the shard's metrics do not include yet.
+    static REFUSED: Cell<u64> = const { Cell::new(0) };
+    static HAS_LOGGED_REFUSAL: Cell<bool> = const { Cell::new(false) };
 }
 
 pub(super) fn set_clock(clock: Option<CpuClock>) {
@@ -67,6 +70,24 @@ pub(crate) fn begin_iteration() {
 #[inline]
 pub(crate) fn must_yield() -> bool {
     STEPS.get() >= ITERATION_STEPS
+}
+
+/// The number of scripts since the last call that needed another key or an unsupported command.
+#[inline]
+pub(crate) fn take_refused_count() -> u64 {
+    REFUSED.take()
+}
+
+/// Libraries often hide such an error, for example when they renew a lock in the background.
+fn count_refusal(digest: Digest, reason: &Abort) {
+    REFUSED.set(REFUSED.get() + 1);
+    if !HAS_LOGGED_REFUSAL.replace(true) {
+        tracing::warn!(
+            script = %digest,
+            %reason,
+            "refused a Redis script; libraries that depend on such scripts, as Redisson's locks do, are not safe to use"
+        );
+    }
 }
 
 /// Checks that a script compiles.
@@ -189,6 +210,12 @@ impl Interpreter {
             None if is_over_quota => *entry = target.roll_back(),
             None => *entry = target.commit(),
             Some(abort) => {
+                if matches!(
+                    abort,
+                    Abort::SecondKey(_) | Abort::UndeclaredKey(_) | Abort::Unsupported(_)
+                ) {
+                    count_refusal(invocation.digest, &abort);
+                }
                 *entry = target.roll_back();
                 call.reply.out.truncate(begin);
                 let text = format!("ERR {abort}; nothing was written.");

@@ -7,6 +7,7 @@ mod cluster;
 mod commands;
 mod memory;
 mod permissions;
+mod rename;
 mod scripts;
 mod transactions;
 

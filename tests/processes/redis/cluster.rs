@@ -95,7 +95,7 @@ fn flushdb_is_safe_before_and_after_finalization() {
 }
 
 /// In a new cluster, the partitions of a linearizable database become available one by one. A scan needs all of them.
-fn wait_for_all_partitions(client: &mut Client) {
+pub(super) fn wait_for_all_partitions(client: &mut Client) {
     eventually("all partitions serve", PATIENCE, || client.line("DBSIZE").starts_with(':'));
 }
 
@@ -116,7 +116,7 @@ fn wait_until_dispensable(third: &Server, client: &mut Client) {
 }
 
 /// Three nodes, their addresses for clients of Redis, and those for clients that know clusters.
-fn three(dir: &tempfile::TempDir) -> ([Server; 3], [String; 3], [String; 3]) {
+pub(super) fn three(dir: &tempfile::TempDir) -> ([Server; 3], [String; 3], [String; 3]) {
     three_with(dir, Setup::clone)
 }
 

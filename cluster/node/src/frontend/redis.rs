@@ -26,6 +26,7 @@ pub(crate) mod database;
 mod error;
 mod error_code;
 pub(crate) mod extended;
+mod hold;
 pub(crate) mod info;
 pub(crate) mod input;
 mod key_command;
@@ -99,6 +100,7 @@ use crate::frontend::redis::session::{OPERATIONS_MAX, RedisSession};
 use crate::frontend::redis::step::Step;
 use crate::frontend::redis::table::TableEntry;
 use crate::frontend::redis::transaction::Replay;
+use crate::frontend::redis::transfer::Next;
 use crate::frontend::redis::turns::{ScriptClient, ScriptTurns, Waiter};
 use crate::frontend::reply_memory::ReplyKind;
 use crate::metadata::redis::DATABASES;
@@ -630,9 +632,21 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Step::Transfer(transfer) => match self.known_database(session, session.client.database)
             {
                 Some(namespace) => {
-                    transfer.follow(namespace);
-                    let operation = transfer.operation(self.cx, namespace);
-                    begin(self, &operation)
+                    match transfer.next_step(self.cx, namespace, deadline.nanos_since(self.cx.now))
+                    {
+                        Next::Operation(operation) => begin(self, &operation),
+                        Next::Hold { key, nanos } => {
+                            let (token, hold) =
+                                (self.token(namespace, key), hold::new(namespace, key, nanos));
+                            route::queue_on_this_node(
+                                &mut self.requests(),
+                                origin,
+                                deadline,
+                                token,
+                                hold,
+                            )
+                        }
+                    }
                 }
                 None => {
                     let what = "the database was dropped during the command";

@@ -16,7 +16,6 @@ use crate::frontend::audit::Port;
 use crate::frontend::entry;
 use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::error::CommandError;
-use crate::frontend::redis::operation::is_exact;
 use crate::frontend::redis::permissions::authorize;
 use crate::frontend::redis::session::RedisSession;
 use crate::frontend::redis::step::Step;
@@ -189,12 +188,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             },
             Verb::Rename | Verb::Renamenx | Verb::Copy => {
                 match Transfer::new(command.verb, arguments) {
-                    Ok(mut transfer) => {
-                        if !is_exact(self.cx, namespace) {
-                            transfer.check_target();
-                        }
-                        Step::Transfer(Box::new(transfer))
-                    }
+                    Ok(transfer) => Step::Transfer(Box::new(transfer)),
                     Err(what) => return refuse(session, out, what),
                 }
             }

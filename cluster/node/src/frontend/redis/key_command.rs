@@ -17,12 +17,16 @@ use crate::frontend::redis::table::{self, TableEntry};
 /// Replaces the name `eval` while the database is over its storage quota. Clients cannot send it.
 pub(super) const EVAL_WITHOUT_GROWTH: &[u8] = b"eval_without_growth";
 
+/// The command of `hold.rs`. Its argument is the time in nanoseconds, in 8 bytes. Clients cannot send it.
+pub(super) const HOLD: &[u8] = b"hold";
+
 /// The kind of a command within a change. Its arguments are stored separately.
 #[derive(Clone, Debug)]
 pub(crate) enum KeyCommand {
     Plain(Verb),
     Delifeq,
     Dump,
+    Hold { nanos: u64 },
     Restore,
     Script(Writes),
 }
@@ -39,6 +43,10 @@ impl KeyCommand {
         if arguments.get(0) == EVAL_WITHOUT_GROWTH {
             let is_complete = table::find(b"eval")?.takes(arguments.len());
             return is_complete.then_some(KeyCommand::Script(Writes::WithoutGrowth));
+        }
+        if arguments.get(0) == HOLD {
+            let nanos = u64::from_le_bytes(arguments.get(1).try_into().ok()?);
+            return Some(KeyCommand::Hold { nanos });
         }
         let verb = match table::find(arguments.get(0)).filter(|it| it.takes(arguments.len()))? {
             TableEntry::Plain(command) => return Some(KeyCommand::Plain(command.verb)),
@@ -71,7 +79,7 @@ impl KeyCommand {
         match self {
             KeyCommand::Plain(verb) => COMMANDS[*verb as usize].writes(),
             KeyCommand::Delifeq | KeyCommand::Restore => true,
-            KeyCommand::Dump => false,
+            KeyCommand::Dump | KeyCommand::Hold { .. } => false,
             KeyCommand::Script(writes) => matches!(writes, Writes::Allowed | Writes::WithoutGrowth),
         }
     }
@@ -84,6 +92,7 @@ impl KeyCommand {
             KeyCommand::Plain(verb) => apply(*verb, entry, call),
             KeyCommand::Delifeq => compare::delete(entry, call),
             KeyCommand::Dump => dump(entry, call),
+            KeyCommand::Hold { .. } => call.reply.simple("OK"),
             KeyCommand::Restore => restore(entry, call),
             KeyCommand::Script(writes) => return script::run(writes, entry, call),
         }

@@ -44,7 +44,7 @@ use crate::frontend::redis::operation::{
 };
 use crate::frontend::redis::route::FORWARDED_BYTES_MAX;
 use crate::frontend::redis::turns::{ScriptClient, Waiter};
-use crate::frontend::redis::{script, watch};
+use crate::frontend::redis::{hold, script, watch};
 
 /// Limits of all queues of a shard: changes, and bytes of their arguments.
 const CHANGES_MAX: usize = 1 << 16;
@@ -266,7 +266,9 @@ impl ChangeQueues {
         self.count -= finished.len();
         self.bytes -= finished.iter().map(|it| it.size).sum::<usize>();
         self.memory.set(budget, Purpose::Writes, self.bytes);
-        debug_assert_eq!(self.count == 0, self.queues.is_empty());
+        // Only a held queue exists without changes.
+        debug_assert!(self.count > 0 || self.queues.len() == self.paused.len());
+        debug_assert!(self.count == 0 || !self.queues.is_empty());
     }
 
     /// Continues a queue. Returns whether it waits for memory.
@@ -524,7 +526,17 @@ impl Queue {
                 self.finish(late, Some(Failure::new(Status::EXPIRED, what)), finished);
                 written = None;
             }
-            let is_blind = self.changes.front()?.change.is_blind;
+            let Queued { change, origin, arrived, deadline, .. } = self.changes.front()?;
+            if let Some(nanos) = hold::nanos_of(change) {
+                if !matches!(origin, Origin::Forward { .. }) {
+                    hold::spread(requests, self.id.0, change, *deadline);
+                }
+                let until = arrived.after_nanos(nanos);
+                self.memory = Charge::default();
+                self.finish(1, None, finished);
+                return Some(Wait::Until(until));
+            }
+            let is_blind = change.is_blind;
             // The sender has a schema that is on its way here.
             if requests.cx.schema.is_future(namespace) {
                 return Some(self.pause(requests.cx));
@@ -578,7 +590,9 @@ impl Queue {
     /// The changes at the front that can share a batch.
     fn batch(&self, count_max: usize) -> impl Iterator<Item = &Queued> {
         let key = &self.changes[0].change.key;
-        self.changes.iter().take(count_max).take_while(move |it| it.change.key == *key)
+        let fits =
+            move |it: &&Queued| it.change.key == *key && hold::nanos_of(&it.change).is_none();
+        self.changes.iter().take(count_max).take_while(fits)
     }
 
     fn read<D: Disk, R: Runtime>(&mut self, requests: &mut RequestHandler<'_, D, R>) {

@@ -137,6 +137,20 @@ pub(super) fn submit<D: Disk, R: Runtime>(
             Err(back) => (origin, change.yields) = (back, false),
         }
     }
+    queue_on_this_node(requests, origin, deadline, token, change)
+}
+
+/// Sends a change to the queue on the key's shard of this node.
+#[inline]
+pub(super) fn queue_on_this_node<D: Disk, R: Runtime>(
+    requests: &mut RequestHandler<'_, D, R>,
+    origin: Origin,
+    deadline: Instant,
+    token: Token,
+    change: Change,
+) -> Result<(), Failure<'static>> {
+    let RequestHandler { cx, connections, .. } = requests;
+    let shard = cx.map.shard_of(token);
     let sent = if shard == cx.map.own() {
         connections.redis.queues.push(token, change, origin, cx.now, deadline)
     } else {

@@ -489,15 +489,13 @@ mod tests {
     }
 
     #[test]
-    fn rename_fails_if_the_source_changes_before_it_is_deleted() {
+    fn rename_begins_again_if_the_source_changes_before_it_is_deleted() {
         let values = one_value();
         let found = Answer::Read(ReadInfo::default(), &values);
         let written = Answer::Written(WriteInfo::default());
         let changed = Answer::ConditionFalse(WriteInfo::default());
-        for verb in [Verb::Rename, Verb::Renamenx] {
-            let reply = transfer_reply(verb, &[&found, &written, &changed]).unwrap();
-            assert!(reply.starts_with("-ERR another client changed the source key"), "{reply}");
-        }
+        let answers = [&found, &written, &changed, &found, &written, &written];
+        assert_eq!(transfer_reply(Verb::Rename, &answers).as_deref(), Some("+OK\r\n"));
     }
 
     #[test]

@@ -1,10 +1,16 @@
 //! RENAME, RENAMENX and COPY: a value gets another key.
 //!
+//! ```text
+//! read the source -> read the target -> write the target -> delete the source, if its version is the same
+//!    ^     | gone, or out of time: restore the target          | changed
+//!    +---------------------------------------------------------+ from the second time, hold its writers (`hold.rs`)
+//! ```
+//!
 //! Invariant: the new key is written before the old one is deleted, and that only if nobody has changed it meanwhile: a
-//! crash leaves both, never none.
+//! crash leaves both, never none. A command that fails has restored the new key, or replies `UNCERTAIN`.
 
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{NamespaceId, Token};
+use annulus_engine::model::{Instant, NamespaceId, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::reply::Reply;
@@ -17,19 +23,34 @@ use annulus_net::wire::response::ValueRef;
 use crate::context::Context;
 use crate::context::answer::Answer;
 use crate::context::idempotency::InternalWriter;
+use crate::frontend::redis::hold::HOLD_NANOS_MAX;
 use crate::frontend::redis::operation::{
-    Expected, UNEXPECTED, Write, condition_level, error_of, get, idempotency_key,
+    Expected, UNEXPECTED, Write, condition_level, error_of, get, idempotency_key, is_exact,
 };
+
+/// Conflicts on the new key after which RENAME overwrites it without a condition.
+const TARGET_CONFLICTS_MAX: u32 = 3;
+const NO_SUCH_KEY: &str = "ERR no such key";
+const TOO_BUSY: &str = "TRYAGAIN the key was not renamed: other clients kept changing it";
 
 /// The operation that is next or in flight.
 #[derive(Debug)]
 enum Stage {
     ReadSource,
-    /// Whether the new key exists, by a quorum. The fields are those of the next stage.
+    /// The fields are those of the next stage.
     ReadTarget(Write, Version),
     /// With the version of the old key.
     WriteTarget(Write, Version),
     DeleteSource(Write),
+    HoldSource,
+    /// With the error that ends the command.
+    RestoreTarget(Write, &'static str),
+}
+
+/// What a transfer needs next.
+pub(super) enum Next<'a> {
+    Operation(Operation<'a>),
+    Hold { key: &'a [u8], nanos: u64 },
 }
 
 /// The progress of a RENAME, RENAMENX or COPY.
@@ -40,8 +61,19 @@ pub(crate) struct Transfer {
     to: Vec<u8>,
     /// Whether an existing value of the new key stays.
     keeps_other: bool,
-    /// Whether the condition of a write is not enough to find such a value.
-    reads_target: bool,
+    /// Whether conditions are exact in the database.
+    is_exact: bool,
+    /// The version of this command's last write of the new key.
+    written: Option<Version>,
+    /// The write that restores the new key. It is known only if an exact condition has confirmed what was replaced.
+    /// Otherwise it could delete the result of another rename of the same keys.
+    undo: Option<Write>,
+    source_conflicts: u32,
+    target_conflicts: u32,
+    began: Option<Instant>,
+    /// Until then, the writers of the old key wait.
+    held_until: Instant,
+    is_overdue: bool,
     stage: Stage,
     /// The ID that the database had at the last step.
     namespace: Option<NamespaceId>,
@@ -74,113 +106,207 @@ impl Transfer {
             from,
             to,
             keeps_other,
-            reads_target: false,
+            is_exact: true,
+            written: None,
+            undo: None,
+            source_conflicts: 0,
+            target_conflicts: 0,
+            began: None,
+            held_until: Instant::default(),
+            is_overdue: false,
             stage: Stage::ReadSource,
             namespace: None,
         })
     }
 
-    /// Reads the new key first, if its existence matters. For databases in which conditions are not exact.
-    pub(super) fn check_target(&mut self) {
-        self.reads_target = self.keeps_other;
-    }
-
-    /// Begins again if the database was emptied since the value was read, so that the value does not come back.
-    pub(super) fn follow(&mut self, namespace: NamespaceId) {
-        let is_written = matches!(self.stage, Stage::DeleteSource(_));
-        if self.namespace.replace(namespace) != Some(namespace) && !is_written {
-            self.stage = Stage::ReadSource;
+    /// Begins again if the database was emptied since the values were read, so that they do not come back.
+    fn follow(&mut self, namespace: NamespaceId) {
+        if self.namespace.replace(namespace) == Some(namespace) {
+            return;
+        }
+        if let Some(undo) = &mut self.undo {
+            undo.value = None;
+        }
+        match &mut self.stage {
+            Stage::DeleteSource(_) => {}
+            Stage::RestoreTarget(undo, _) => undo.value = None,
+            stage => *stage = Stage::ReadSource,
         }
     }
 
-    /// The next read or write.
-    pub(super) fn operation<D: Disk, R: Runtime>(
-        &self,
+    /// The next step. `timeout_nanos` limits the time for repeated attempts.
+    pub(super) fn next_step<D: Disk, R: Runtime>(
+        &mut self,
         cx: &mut Context<D, R>,
         namespace: NamespaceId,
-    ) -> Operation<'_> {
+        timeout_nanos: u64,
+    ) -> Next<'_> {
+        self.follow(namespace);
+        let elapsed_nanos = cx.now.nanos_since(*self.began.get_or_insert(cx.now));
+        (self.is_exact, self.is_overdue) = (is_exact(cx, namespace), elapsed_nanos > timeout_nanos);
+        if matches!(self.stage, Stage::HoldSource) {
+            if cx.now >= self.held_until {
+                // That is the time of several attempts. Writes that are under way can still spoil the first.
+                let nanos = elapsed_nanos.saturating_mul(2).min(HOLD_NANOS_MAX);
+                self.held_until = cx.now.after_nanos(nanos);
+                return Next::Hold { key: &self.from, nanos };
+            }
+            self.stage = Stage::ReadSource;
+        }
         let is_source = matches!(self.stage, Stage::ReadSource | Stage::DeleteSource(_));
         let key = if is_source { &self.from } else { &self.to };
         let token = Token::of(namespace, key, cx.server_info.welcome.hash_seed);
-        match &self.stage {
-            Stage::ReadSource | Stage::ReadTarget(..) => {
-                let flags =
-                    OperationFlags::NO_CONTEXT.with_if(!is_source, OperationFlags::VERSION_ONLY);
+        Next::Operation(match &self.stage {
+            Stage::ReadSource | Stage::ReadTarget(..) | Stage::HoldSource => {
+                let flags = OperationFlags::NO_CONTEXT
+                    .with_if(!is_source && self.keeps_other, OperationFlags::VERSION_ONLY);
                 let level = condition_level(cx, namespace);
                 Operation::Get(Get { level, ..get(namespace, token, key, flags) })
             }
-            Stage::WriteTarget(write, _) | Stage::DeleteSource(write) => {
+            Stage::WriteTarget(write, _)
+            | Stage::DeleteSource(write)
+            | Stage::RestoreTarget(write, _) => {
                 assert_ne!(self.from, self.to, "deleting the old key must not delete the new one");
                 let once = idempotency_key(cx, namespace, InternalWriter::Single { fence: 0 });
                 write.operation(namespace, token, key, once)
             }
-        }
+        })
     }
 
     pub(super) fn expected(&self) -> Expected {
         match self.stage {
             Stage::ReadSource | Stage::ReadTarget(..) => Expected::Read,
-            Stage::WriteTarget(..) | Stage::DeleteSource(_) => Expected::Write,
-        }
-    }
-
-    fn read(&mut self, values: &[ValueRef<'_>], reply: &mut Reply<'_>) -> bool {
-        let Some(value) = values.first() else {
-            match self.verb {
-                Verb::Copy => reply.integer(0),
-                _ => reply.error("ERR no such key"),
+            Stage::WriteTarget(..) | Stage::DeleteSource(_) | Stage::RestoreTarget(..) => {
+                Expected::Write
             }
-            return true;
-        };
-        if self.from == self.to {
-            self.finish(self.verb == Verb::Rename, reply);
-            return true;
-        }
-        let condition = if self.keeps_other { Condition::IfAbsent } else { Condition::Always };
-        let write =
-            Write { value: Some(value.value.to_vec()), expiry_ms: value.expiry_ms, condition };
-        let next = if self.reads_target { Stage::ReadTarget } else { Stage::WriteTarget };
-        self.stage = next(write, value.version);
-        false
-    }
-
-    fn finish(&self, is_done: bool, reply: &mut Reply<'_>) {
-        match self.verb {
-            Verb::Rename => reply.simple("OK"),
-            _ => reply.integer(i64::from(is_done)),
+            Stage::HoldSource => Expected::Body,
         }
     }
 
     /// Takes an answer. Returns whether all is done, with the reply.
     pub(super) fn take(&mut self, answer: &Answer<'_>, reply: &mut Reply<'_>) -> bool {
-        match (std::mem::replace(&mut self.stage, Stage::ReadSource), answer) {
-            (Stage::ReadSource, Answer::Read(_, values)) => return self.read(values, reply),
-            (Stage::ReadTarget(write, version), Answer::Read(_, [])) => {
-                self.stage = Stage::WriteTarget(write, version);
-                return false;
+        let next = match (std::mem::replace(&mut self.stage, Stage::ReadSource), answer) {
+            (Stage::ReadSource, Answer::Read(_, values)) => self.source_read(values.first(), reply),
+            (Stage::ReadTarget(..), Answer::Read(_, [_, ..]))
+            | (Stage::WriteTarget(..), Answer::ConditionFalse(_))
+                if self.keeps_other =>
+            {
+                match self.written {
+                    None => self.finish(false, reply),
+                    Some(_) => self.fail("ERR other clients changed both keys", reply),
+                }
             }
-            (Stage::ReadTarget(..), Answer::Read(..))
-            | (Stage::WriteTarget(..), Answer::ConditionFalse(_)) => self.finish(false, reply),
-            (Stage::WriteTarget(_, version), Answer::Written(_)) if self.verb != Verb::Copy => {
-                let condition = Condition::IfVersion(version);
-                self.stage = Stage::DeleteSource(Write { value: None, expiry_ms: 0, condition });
-                return false;
+            (Stage::ReadTarget(write, version), Answer::Read(_, values)) => {
+                Some(Stage::WriteTarget(self.replacing(values.first(), write), version))
+            }
+            (Stage::WriteTarget(write, version), Answer::ConditionFalse(_)) => {
+                (self.target_conflicts, self.undo) = (self.target_conflicts + 1, None);
+                Some(match self.target_conflicts {
+                    ..TARGET_CONFLICTS_MAX => Stage::ReadTarget(write, version),
+                    _ => {
+                        Stage::WriteTarget(Write { condition: Condition::Always, ..write }, version)
+                    }
+                })
+            }
+            (Stage::WriteTarget(_, version), Answer::Written(info)) if self.verb != Verb::Copy => {
+                self.written = Some(info.version);
+                Some(Stage::DeleteSource(Write {
+                    condition: Condition::IfVersion(version),
+                    ..copy_of(None)
+                }))
             }
             (Stage::WriteTarget(..) | Stage::DeleteSource(_), Answer::Written(_)) => {
-                self.finish(true, reply);
+                self.finish(true, reply)
             }
-            (Stage::DeleteSource(_), Answer::ConditionFalse(_)) => reply.error(
-                "ERR another client changed the source key during the rename: the new key has the earlier value, and \
-                 the source key was not deleted",
-            ),
-            (Stage::DeleteSource(_), Answer::Failure(failure)) => reply.error(&format!(
-                "UNCERTAIN the new key was written, but the source key may still exist: {}",
-                failure.message
-            )),
-            (_, Answer::Failure(failure)) => reply.error(&error_of(failure)),
+            (Stage::DeleteSource(_), Answer::ConditionFalse(_)) if self.is_overdue => {
+                self.give_up(TOO_BUSY, reply)
+            }
+            (Stage::DeleteSource(_), Answer::ConditionFalse(_)) => {
+                self.source_conflicts += 1;
+                Some(if self.source_conflicts == 1 { Stage::ReadSource } else { Stage::HoldSource })
+            }
+            // The next attempt is safe even if the hold has failed.
+            (Stage::HoldSource, _) => Some(Stage::ReadSource),
+            (Stage::RestoreTarget(_, error), Answer::Written(_)) => {
+                self.written = None;
+                self.fail(error, reply)
+            }
+            // Another client has written the new key since, possibly starting from this command's copy.
+            (Stage::RestoreTarget(_, error), Answer::ConditionFalse(_)) => self.fail(error, reply),
+            (_, Answer::Failure(failure)) => self.fail(&error_of(failure), reply),
             // The answer may come from another node, so a mismatch with the step is an error and is not asserted.
-            _ => reply.error(&format!("ERR {UNEXPECTED}")),
-        }
-        true
+            _ => {
+                reply.error(&format!("ERR {UNEXPECTED}"));
+                None
+            }
+        };
+        next.map(|stage| self.stage = stage).is_none()
     }
+
+    /// This and the following functions return the next stage, or `None` after the reply.
+    fn source_read(
+        &mut self,
+        source: Option<&ValueRef<'_>>,
+        reply: &mut Reply<'_>,
+    ) -> Option<Stage> {
+        let version = match source {
+            None if self.verb == Verb::Copy => return self.finish(false, reply),
+            None => return self.give_up(NO_SUCH_KEY, reply),
+            Some(_) if self.from == self.to => return self.finish(false, reply),
+            Some(value) => value.version,
+        };
+        let write = copy_of(source);
+        let write = match self.written {
+            Some(own) => Write { condition: Condition::IfVersion(own), ..write },
+            // Only a read of a quorum reliably finds an existing value.
+            None if self.keeps_other && !self.is_exact => {
+                return Some(Stage::ReadTarget(write, version));
+            }
+            // The new key is usually absent, so it is read only after a conflict.
+            None if self.keeps_other || (self.is_exact && self.verb == Verb::Rename) => {
+                self.replacing(None, write)
+            }
+            None => write,
+        };
+        Some(Stage::WriteTarget(write, version))
+    }
+
+    fn give_up(&mut self, error: &'static str, reply: &mut Reply<'_>) -> Option<Stage> {
+        let Some((own, undo)) = self.written.zip(self.undo.take()) else {
+            return self.fail(error, reply);
+        };
+        Some(Stage::RestoreTarget(Write { condition: Condition::IfVersion(own), ..undo }, error))
+    }
+
+    fn fail(&self, error: &str, reply: &mut Reply<'_>) -> Option<Stage> {
+        match self.written.and(error.split_once(' ')) {
+            Some((_, cause)) => reply.error(&format!(
+                "UNCERTAIN the new key was written, but the rename may be incomplete: {cause}"
+            )),
+            None => reply.error(error),
+        }
+        None
+    }
+
+    fn finish(&self, is_done: bool, reply: &mut Reply<'_>) -> Option<Stage> {
+        match self.verb {
+            Verb::Rename => reply.simple("OK"),
+            _ => reply.integer(i64::from(is_done)),
+        }
+        None
+    }
+
+    /// Makes the write conditional on this value of the new key, and keeps that value.
+    fn replacing(&mut self, target: Option<&ValueRef<'_>>, write: Write) -> Write {
+        // After an earlier attempt, the value may derive from this command's own copy.
+        self.undo = (self.is_exact && self.written.is_none()).then(|| copy_of(target));
+        let condition = target.map_or(Condition::IfAbsent, |it| Condition::IfVersion(it.version));
+        Write { condition, ..write }
+    }
+}
+
+/// The write that gives a key this value, or deletes it.
+fn copy_of(value: Option<&ValueRef<'_>>) -> Write {
+    let expiry_ms = value.map_or(0, |it| it.expiry_ms);
+    Write { value: value.map(|it| it.value.to_vec()), expiry_ms, condition: Condition::Always }
 }

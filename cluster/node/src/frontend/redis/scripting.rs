@@ -254,7 +254,7 @@ fn queue<D: Disk, R: Runtime>(
 fn execute<D: Disk, R: Runtime>(
     handler: &mut RedisHandler<'_, D, R>,
     session: &mut RedisSession,
-    command: &ExtendedCommand,
+    command: &'static ExtendedCommand,
     arguments: Arguments<'_>,
     out: &mut Vec<u8>,
 ) -> Result<Begun, Refusal> {

@@ -1,0 +1,136 @@
+//! Leads a Redis Cluster client to a node that its slot map lacks, by replying `MOVED`.
+//!
+//! Plain clients also use the cluster port, and cannot follow `MOVED`. No client announces its kind, but the keys show it:
+//! a cluster client sends only the slots that its map assigns to this node, whereas a plain client sends any.
+//!
+//! Invariant: a connection is redirected only if its address has read a map, and many keys without an exception fit an
+//! outdated map that was read. Commands that closely follow on the same slot are redirected too, and so keep their order.
+
+use std::net::IpAddr;
+use std::ops::Range;
+
+use annulus_cluster::NodeId;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::Instant;
+use annulus_engine::runtime::Runtime;
+use annulus_net::redis::request::Arguments;
+
+use crate::frontend::redis::cluster::{self, SLOTS, Share};
+use crate::frontend::redis::{RedisHandler, ports, table};
+use crate::health::abilities::TAKES_FORWARDS;
+use crate::metadata::map_readers::SlotMap;
+
+/// The different slots that a connection must have used. A random key fits a map with a probability of at most a half.
+const SLOTS_MIN: u32 = 24;
+/// The different slots of other nodes that it must have used since the last decision.
+const FOREIGN_SLOTS_MIN: u32 = 10;
+/// Most redirections for one change of the map. Some clients reload their map only after several, and some never do.
+const REDIRECTIONS_MAX: u32 = 8;
+/// A redirection ends when its slot has not been used for this time, or after the longest time.
+const QUIET_NANOS: u64 = 1_000_000_000;
+const REDIRECTION_NANOS_MAX: u64 = 40_000_000_000;
+
+/// The slots that a connection has used since the slot map last changed.
+#[derive(Debug, Default)]
+pub(super) struct SlotUsage {
+    /// The changes of availability and the number of nodes, which identify the map cheaply.
+    map: (u64, usize),
+    own: Range<usize>,
+    /// The smallest range that contains all used slots.
+    span: Range<usize>,
+    /// One bit for each used slot, modulo 128.
+    all: u128,
+    foreign: u128,
+    redirections: u32,
+    last: Option<Redirection>,
+}
+
+#[derive(Debug)]
+struct Redirection {
+    slot: usize,
+    error: String,
+    began: Instant,
+    used: Instant,
+}
+
+/// Why a command does not begin on this node now.
+pub(super) enum Detour {
+    /// With the reply.
+    Moved(String),
+    /// The ports of the other nodes must be requested first.
+    NeedsPorts,
+}
+
+impl SlotUsage {
+    /// Notes a command. `client` is its address if a redirection may begin with this command.
+    pub(super) fn check<D: Disk, R: Runtime>(
+        &mut self,
+        handler: &RedisHandler<'_, D, R>,
+        arguments: Arguments<'_>,
+        client: Option<IpAddr>,
+    ) -> Option<Detour> {
+        let (cx, now) = (&*handler.cx, handler.cx.now);
+        let map = (cx.health().availability_changes(), cx.server_info.welcome.nodes.len());
+        if self.map != map {
+            let own = cluster::own_share(handler).map_or(0..SLOTS, Share::slots);
+            *self = SlotUsage { map, own, ..SlotUsage::default() };
+        }
+        let is_plain = self.span.len() > SLOTS / 2 && self.last.is_none();
+        if is_plain || self.own.len() == SLOTS {
+            return None;
+        }
+        let key = arguments.get(table::find(arguments.get(0))?.keys(arguments).next()?);
+        let slot = usize::from(cluster::slot_of(key));
+        let start = if self.all == 0 { slot } else { self.span.start.min(slot) };
+        self.span = start..self.span.end.max(slot + 1);
+        self.all |= 1 << (slot % 128);
+        if self.own.contains(&slot) {
+            return None;
+        }
+        self.foreign |= 1 << (slot % 128);
+        self.last.take_if(|it| {
+            now.nanos_since(it.used) > QUIET_NANOS
+                || now.nanos_since(it.began) > REDIRECTION_NANOS_MAX
+        });
+        if self.last.is_none()
+            && self.all.count_ones() >= SLOTS_MIN
+            && self.foreign.count_ones() >= FOREIGN_SLOTS_MIN
+            && self.redirections < REDIRECTIONS_MAX
+        {
+            let error = self.moved(handler, client?, slot);
+            if error.is_some() && !ports::are_current(handler) {
+                return Some(Detour::NeedsPorts);
+            }
+            self.foreign = 0;
+            self.last = Some(Redirection { slot, error: error?, began: now, used: now });
+            self.redirections += 1;
+        }
+        let last = self.last.as_mut().filter(|it| it.slot == slot)?;
+        last.used = now;
+        Some(Detour::Moved(last.error.clone()))
+    }
+
+    /// The reply, if the used slots fit a map that lacks the present node of this slot.
+    #[cold]
+    fn moved<D: Disk, R: Runtime>(
+        &self,
+        handler: &RedisHandler<'_, D, R>,
+        client: IpAddr,
+        slot: usize,
+    ) -> Option<String> {
+        let (members, network) = (cluster::members(handler), &handler.cx.network);
+        let (owner, ..) = cluster::ranges(&members).find(|(_, _, last)| slot <= *last)?;
+        let fits = |map: &SlotMap| {
+            // Every key fits the map of a single node.
+            let share = Share::of(network.topology.own().0, &map.nodes).filter(|it| it.count > 1);
+            share
+                .map(Share::slots)
+                .is_some_and(|it| it.start <= self.span.start && self.span.end <= it.end)
+        };
+        let reads = network.map_readers.lock();
+        let is_outdated = reads.last_of(Some(client)).is_some()
+            && reads.maps().any(|map| !map.contains(owner.id) && fits(map));
+        (is_outdated && handler.cx.can(NodeId(owner.id), TAKES_FORWARDS, None))
+            .then(|| format!("MOVED {slot} {}:{}", owner.host, owner.port))
+    }
+}

@@ -178,6 +178,13 @@ pub(crate) async fn run(
     );
     let refusal_frame = server_connection::refusal_frame(Status::BUSY, &full);
     sockets.connections().share_client_slots(Arc::clone(node.client_slots()), refusal_frame);
+    // Tables get half of the descriptors that clients leave free, and clients above the limit a quarter.
+    let shard_count = node_identity.shard_count;
+    if let Some(tables) = node.config().descriptors(shard_count).tables_per_shard(shard_count) {
+        sockets
+            .connections()
+            .set_spare_descriptors(usize::try_from(tables / 2).unwrap_or(usize::MAX));
+    }
     use_tls(&node, sockets.connections());
     // Kept open even by a node apart from its cluster, so that no other process gets the port.
     let mut peer_listener = peer_listener;

@@ -2,17 +2,22 @@
 
 #![expect(clippy::disallowed_methods, reason = "real processes are waited for in real time")]
 
-use std::io::Read as _;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use annulus_net::client::{Access, BlockingClient, ClientOptions, Tls};
 use annulus_net::wire::Status;
 use annulus_net::wire::hello::Hello;
 use annulus_net::wire::request::Outgoing;
 
+use crate::support::nodes::free_ports;
 use crate::support::raw::{self, Raw};
 use crate::support::schedule;
 use crate::support::server::{Server, Setup, eventually, scratch};
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn start(dir: &tempfile::TempDir, shards: &str, option: &str, value: &str) -> Server {
     Setup::new(dir.path().join("data")).with("shards", shards).with(option, value).start()
@@ -61,6 +66,47 @@ fn connection_limit_spans_shards_and_excess_gets_an_error() {
     }
     all.truncate(15);
     eventually("places are free again", Duration::from_secs(10), || connect().is_ok());
+}
+
+#[test]
+fn connection_leak_locks_out_neither_backups_nor_the_operator() {
+    // The second node runs out of descriptors first.
+    for limit in ["20", "1000"] {
+        let (dir, redis) = (scratch(), format!("127.0.0.1:{}", free_ports(1, 1)));
+        let [ca, target] = ["ca.pem", "target"].map(|it| dir.path().join(it).display().to_string());
+        let setup =
+            Setup::new(dir.path().join("data")).with("shards", "2").with("connections-max", limit);
+        let server = setup
+            .with("redis-listen", &redis)
+            .under(&["sh", "-c", "ulimit -n 256; exec \"$0\" \"$@\""])
+            .start();
+        std::fs::write(&ca, server.cli(&["cert", "ca"]).expect_code(0).text()).unwrap();
+        let connect = || {
+            let access = Access { tls: Some(Tls::trusting(ca.as_ref()).unwrap()), login: None };
+            BlockingClient::connect_with(ClientOptions::new([server.client.to_string()]), access)
+        };
+        let leak = || {
+            let (mut stream, mut reply) = (TcpStream::connect(&redis).unwrap(), [0; 7]);
+            stream.write_all(b"PING\r\n").and_then(|()| stream.read_exact(&mut reply)).unwrap();
+            (reply != *b"-ERR ma").then_some(stream)
+        };
+        let mut leaked = Vec::new();
+        eventually("a client with TLS learns the reason", WAIT_TIMEOUT, || {
+            leaked.extend(std::iter::from_fn(leak).take(256));
+            connect().is_err_and(|error| error.to_string().contains("too many connections"))
+        });
+
+        // Neither silent connections nor forgotten tools use up the reserve.
+        let tool = Hello { name: "annulus-cli", shard: 1, ..Hello::default() };
+        let _tools = Vec::from_iter((0..30).map(|_| Raw::greeted(server.client, &tool)));
+        let _silent = Vec::from_iter((0..30).map(|_| Raw::connect(server.client)));
+        let _ = server.cli(&["backup", &target]).expect_code(0);
+        let _ =
+            server.cli(&["config", "set", "idle-timeout", "1s", "--tls-ca", &ca]).expect_code(0);
+        leaked[0].set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        assert_eq!(leaked[0].read(&mut [0]).unwrap(), 0);
+        eventually("clients are served again", WAIT_TIMEOUT, || connect().is_ok());
+    }
 }
 
 #[test]

@@ -342,6 +342,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         if self.cx.now >= self.next_session_sweep {
             self.next_session_sweep = self.cx.now.after_nanos(SESSION_SWEEP_NANOS);
             worked |= self.connections.sweep(&self.cx, wires);
+            self.close_idle_redis(wires);
             worked |= disconnect_slow_readers(&mut self.connections, &self.cx, wires);
         }
         worked |= self.requests().resume(wires) | self.redis().resume(wires);
@@ -465,7 +466,9 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             let held = self.cx.writes.held_until(self.cx.store.visible());
             return replication.into_iter().chain(held).chain([self.next_sweep]).min();
         }
-        let sessions = (!self.connections.sessions.is_empty()).then_some(self.next_session_sweep);
+        let has_timeouts = !self.connections.sessions.is_empty()
+            || self.cx.server_info.options.idle_timeout_ms > 0;
+        let sessions = has_timeouts.then_some(self.next_session_sweep);
         sessions.into_iter().chain(self.reopener.next_timeout()).chain(replication).min()
     }
 

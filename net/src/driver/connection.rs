@@ -175,6 +175,8 @@ pub struct SocketStats {
 #[derive(Debug)]
 pub(super) enum Notice {
     Connected(ConnId),
+    /// It was accepted above the limit, and is paused.
+    Admitted(ConnId, ListenerKind),
     Closed(ConnId, ClosedBy),
     Drained(ConnId),
     Detached(ConnId, Detached),
@@ -285,6 +287,8 @@ pub(super) struct Connection {
     pub(super) receives: u8,
     /// Counted among the clients' connections.
     pub(super) has_client_slot: bool,
+    /// It is above the limit, and not admitted.
+    pub(super) is_surplus_arrival: bool,
     /// Nobody has asked for its certificate yet.
     pub(super) is_new: bool,
     pub(super) out: Vec<u8>,
@@ -321,6 +325,7 @@ impl Connection {
             acked: 0,
             receives: 0,
             has_client_slot: false,
+            is_surplus_arrival: false,
             is_new: true,
             out: Vec::new(),
             in_flight: Vec::new(),
@@ -340,7 +345,7 @@ impl Connection {
     /// Whether received plaintext goes to the owner now; otherwise it is kept or discarded.
     pub(super) fn passes_on(&mut self, bytes: &[u8]) -> bool {
         match self.phase {
-            Phase::Open if !self.paused && self.held.is_empty() => true,
+            Phase::Open if !self.paused && self.held.is_empty() && !self.is_surplus_arrival => true,
             Phase::Open | Phase::Detaching => {
                 self.held.extend_from_slice(bytes);
                 false

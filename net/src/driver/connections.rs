@@ -5,13 +5,15 @@
 //! generation, so an old id matches no connection. An idle connection holds no buffer. On the write
 //! path: replies are gathered in `out` and sent with one send in flight per connection; what is
 //! gathered meanwhile forms the next. `dialing.rs` opens connections, `leaving.rs` closes them,
-//! `receiving.rs` rations what they receive, `security.rs` has their TLS.
+//! `receiving.rs` rations what they receive, `security.rs` has their TLS, `surplus.rs` handles clients
+//! above the limit.
 
 mod coalescing;
 mod dialing;
 mod leaving;
 mod receiving;
 mod security;
+mod surplus;
 
 use std::collections::VecDeque;
 use std::io;
@@ -53,8 +55,6 @@ const POOL_SIZE: usize = 256;
 const LINGER_MS: u64 = 2_000;
 /// Longest time without progress in sending the rest of a closing connection, in milliseconds.
 const CLOSE_TIMEOUT_MS: u64 = 5_000;
-/// Maximum connections at a time that are sent an error because the limit is reached.
-const REFUSALS_MAX: usize = 256;
 /// Most durations of delayed sends that are kept until the owner takes them.
 const DELAYED_SENDS_MAX: usize = 64;
 
@@ -107,6 +107,7 @@ pub struct Connections {
     shares_client_slots: bool,
     /// Sent to clients above the limit.
     refusal_frame: Vec<u8>,
+    surplus: surplus::Surplus,
     stats: SocketStats,
 }
 
@@ -138,6 +139,7 @@ impl Connections {
             client_slots: Arc::default(),
             shares_client_slots: false,
             refusal_frame: Vec::new(),
+            surplus: surplus::Surplus::new(),
             stats: SocketStats::default(),
         }
     }
@@ -326,15 +328,22 @@ impl Connections {
     /// The connection, when the limit is reached.
     #[cold]
     pub fn adopt(&mut self, detached: Detached) -> Result<ConnId, Detached> {
-        // With shared slots it had one, and released it when it was detached.
-        let max = if self.shares_client_slots { usize::MAX } else { self.limits.connections };
-        if !self.take_connection_slot(detached.door, max) {
+        // With shared slots it had one, and released it when it was detached. Only a tool may have had none.
+        let is_tool = self.shares_client_slots
+            && surplus::is_tool(detached.door, &detached.received) == Some(true);
+        let max =
+            if self.shares_client_slots && !is_tool { usize::MAX } else { self.limits.connections };
+        let has_slot = self.take_connection_slot(detached.door, max);
+        if !has_slot && !is_tool {
             self.stats.refused += 1;
             return Err(detached);
         }
         let id = self.open(detached.socket.into_raw_fd(), Phase::Open, detached.door);
+        if !has_slot {
+            self.add_surplus_tool(id);
+        }
         let connection = &mut self.table[id.index as usize];
-        connection.has_client_slot = detached.door != ListenerKind::Peers;
+        connection.has_client_slot = has_slot && detached.door != ListenerKind::Peers;
         connection.layer = detached.tls.map_or(Layer::Plain, Layer::Tls);
         if !detached.received.is_empty() {
             connection.held = detached.received;
@@ -388,26 +397,26 @@ impl Connections {
 
     // The rest is called by `Sockets`.
 
-    /// Adds an accepted connection. `None` when a limit is reached; then it is closed.
+    /// Adds an accepted connection. `None` when a limit is reached; then it is closed, or admitted later.
     pub(super) fn accept(&mut self, fd: RawFd, listener_kind: ListenerKind) -> Option<ConnId> {
-        if listener_kind != ListenerKind::Peers && fd >= self.limits.descriptors {
-            // Even sending an error would take a descriptor that files and other nodes may need.
-            self.stats.refused += 1;
-            self.ring.close(fd);
+        let is_client = listener_kind != ListenerKind::Peers;
+        if (is_client && fd >= self.limits.descriptors)
+            || !self.take_connection_slot(listener_kind, self.limits.connections)
+        {
+            self.accept_surplus(fd, listener_kind);
             return None;
         }
-        if !self.take_connection_slot(listener_kind, self.limits.connections) {
-            self.stats.refused += 1;
-            self.reject(fd, listener_kind);
-            return None;
-        }
-        let id = self.open(fd, Phase::Open, listener_kind);
-        let connection = &mut self.table[id.index as usize];
-        connection.has_client_slot = listener_kind != ListenerKind::Peers;
-        if self.tls[listener_kind as usize].is_some() {
-            connection.layer = Layer::Unknown(Vec::new());
-        }
+        let id = self.open_accepted(fd, listener_kind);
+        self.table[id.index()].has_client_slot = is_client;
         Some(id)
+    }
+
+    fn open_accepted(&mut self, fd: RawFd, listener_kind: ListenerKind) -> ConnId {
+        let id = self.open(fd, Phase::Open, listener_kind);
+        if self.tls[listener_kind as usize].is_some() {
+            self.table[id.index()].layer = Layer::Unknown(Vec::new());
+        }
+        id
     }
 
     /// Whether one more may come in by this listener. Clients never use the limit of other nodes.
@@ -418,29 +427,6 @@ impl Connections {
             }
             ListenerKind::Peers => self.reserved < self.limits.reserve,
         }
-    }
-
-    /// Sends a client an error because the limit is reached; beyond `REFUSALS_MAX` they are closed
-    /// without one.
-    fn reject(&mut self, fd: RawFd, listener_kind: ListenerKind) {
-        if listener_kind == ListenerKind::Peers
-            || self.refusal_frame.is_empty()
-            || self.leaving >= REFUSALS_MAX
-        {
-            return self.ring.close(fd);
-        }
-        let id = self.open(fd, Phase::Open, listener_kind);
-        let refusal_frame = mem::take(&mut self.refusal_frame);
-        if let Some(out) = self.out(id) {
-            out.extend_from_slice(match listener_kind {
-                ListenerKind::Redis | ListenerKind::RedisCluster => {
-                    b"-ERR max number of clients reached\r\n"
-                }
-                ListenerKind::Clients | ListenerKind::Peers => &refusal_frame,
-            });
-        }
-        self.refusal_frame = refusal_frame;
-        self.close(id);
     }
 
     fn open(&mut self, fd: RawFd, phase: Phase, listener_kind: ListenerKind) -> ConnId {
@@ -485,7 +471,7 @@ impl Connections {
     /// Whether the tick has something to watch.
     #[inline]
     pub(super) fn needs_tick(&self) -> bool {
-        self.dialing + self.sending + self.leaving > 0
+        self.dialing + self.sending + self.leaving > 0 || self.surplus.needs_tick()
     }
 
     fn notify(&mut self, notice: Notice) {
@@ -514,7 +500,9 @@ impl Connections {
             let id = self.id(index);
             let connection = &mut self.table[index as usize];
             connection.ready = false;
-            if connection.phase == Phase::Open && !connection.paused {
+            if connection.is_surplus_arrival {
+                self.screen(id);
+            } else if connection.phase == Phase::Open && !connection.paused {
                 deliver.push((id, mem::take(&mut connection.held)));
             }
         }

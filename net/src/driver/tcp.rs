@@ -438,6 +438,10 @@ impl Parts {
             for notice in notices {
                 let event = match notice {
                     Notice::Connected(id) => Event::Connected(id),
+                    Notice::Admitted(id, listener_kind) => {
+                        self.connections.resume(id);
+                        Event::Opened(id, listener_kind)
+                    }
                     Notice::Closed(id, by) => Event::Closed(id, by),
                     Notice::Drained(id) => Event::Drained(id),
                     Notice::Detached(id, detached) => Event::Detached(id, detached),

@@ -97,6 +97,7 @@ pub(super) fn find_member(node: &Node, addresses: &[String], access: Access) -> 
     let options = ClientOptions {
         timeout: TIMEOUT,
         connect_timeout: TIMEOUT,
+        name: "annulus-join".to_owned(),
         ..ClientOptions::new(addresses)
     };
     let found = BlockingClient::connect_with(options, access).and_then(|it| describe(node, &it));

@@ -9,7 +9,6 @@ use annulus_net::address;
 
 use crate::context::answer::ConnectionKey;
 use crate::event_loop::ShardServer;
-use crate::frontend::Verdict;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::cluster::EarlierMaps;
 use crate::frontend::redis::database::databases;
@@ -17,6 +16,7 @@ use crate::frontend::redis::info::{RedisTotals, Statistics};
 use crate::frontend::redis::script::cache::{RedisScripts, ShardScripts};
 use crate::frontend::redis::session::RedisSession;
 use crate::metadata::map_readers::RedisMapReaders;
+use crate::frontend::{Verdict, Wires};
 use crate::metadata::namespaces::Mode;
 
 impl<D: Disk, R: Runtime> ShardServer<D, R> {
@@ -76,6 +76,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         }
         session.client.is_of_cluster = is_of_cluster;
         session.is_closing = redis.is_draining;
+        session.busy_at = self.cx.now;
         session.quota.connection = Some(connection);
         redis.sessions.insert(connection, Box::new(session));
         self.cx.metrics.borrow_mut().counters.connections_accepted += 1;
@@ -117,6 +118,29 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let verdict = if is_paused { Verdict::Pause } else { Verdict::Keep };
         self.connections.redis.sessions.insert(connection, session);
         verdict
+    }
+
+    /// Applies `idle-timeout`. Like Redis, the node sends nothing before it closes a connection.
+    pub(super) fn close_idle_redis(&mut self, wires: &dyn Wires) {
+        let timeout_nanos = self.cx.server_info.options.idle_timeout_ms.saturating_mul(1_000_000);
+        if timeout_nanos == 0 {
+            return;
+        }
+        let (redis, now) = (&mut self.connections.redis, self.cx.now);
+        for (connection, session) in redis.sessions.iter_mut() {
+            if !session.is_idle()
+                || session.is_blocked
+                || session.input.is_paused
+                || wires.unsent(connection) > 0
+            {
+                session.busy_at = now;
+            } else if now.nanos_since(session.input.progress_at.max(session.busy_at))
+                >= timeout_nanos
+            {
+                session.is_closing = true;
+                redis.unblocked.push(connection);
+            }
+        }
     }
 
     /// Lets all connections look at their next commands again, because the schema or the state of the node is another.

@@ -36,6 +36,7 @@ impl Connections {
     /// Sheds connections that do not read, and ends those that are not established, or not closed
     /// by the peer, in time.
     pub(in crate::driver) fn tick(&mut self) {
+        self.expire_arrivals();
         let (now, stall) = (self.now, self.limits.stall_ms * 1_000_000);
         for index in 0..u32::try_from(self.table.len()).expect("fewer connections than 2^32") {
             let connection = &mut self.table[index as usize];

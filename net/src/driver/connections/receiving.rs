@@ -88,7 +88,9 @@ impl Connections {
     pub(super) fn passes_on(&mut self, id: ConnId, bytes: &[u8]) -> bool {
         let Some(connection) = self.find(id) else { return false };
         let passes_on = connection.passes_on(bytes);
-        if connection.held.len() > HELD_MAX && self.now >= self.rationed_until {
+        if connection.is_surplus_arrival {
+            self.screen(id);
+        } else if connection.held.len() > HELD_MAX && self.now >= self.rationed_until {
             self.rationed_until = self.now.after_nanos(RATIONED_NANOS);
             for id in self.ids().collect::<Vec<_>>() {
                 self.settle(id.index);

@@ -49,7 +49,8 @@ const SETTINGS: &[(&str, &str)] = &[
     ("replica-read-only", "yes"),
     ("save", ""),
     ("slave-read-only", "yes"),
-    ("timeout", "0"),
+    ("slowlog-log-slower-than", "10000"),
+    ("slowlog-max-len", "128"),
 ];
 
 fn is(argument: &[u8], word: &str) -> bool {
@@ -493,7 +494,14 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Verb::Command => commands(session, arguments, out),
             Verb::Config => {
                 let value_size_max = self.cx.server_info.welcome.limits.value_size_max.to_string();
-                config(session, arguments, &value_size_max, out);
+                let timeout =
+                    self.cx.server_info.options.idle_timeout_ms.div_ceil(1000).to_string();
+                config(
+                    session,
+                    arguments,
+                    &[("proto-max-bulk-len", &value_size_max), ("timeout", &timeout)],
+                    out,
+                );
             }
             Verb::Role => session.reply(out, |reply| {
                 reply.array(3);
@@ -656,10 +664,10 @@ fn commands(session: &mut RedisSession, arguments: Arguments<'_>, out: &mut Vec<
 fn config(
     session: &mut RedisSession,
     arguments: Arguments<'_>,
-    value_size_max: &str,
+    configured: &[(&str, &str)],
     out: &mut Vec<u8>,
 ) {
-    let settings = || SETTINGS.iter().copied().chain([("proto-max-bulk-len", value_size_max)]);
+    let settings = || SETTINGS.iter().chain(configured).copied();
     session.reply(out, |reply| match arguments.get(1) {
         part if is(part, "get") && arguments.len() > 2 => {
             let is_requested = |name: &str| {

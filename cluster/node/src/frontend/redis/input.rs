@@ -84,8 +84,8 @@ pub(crate) struct Input {
     /// Size of the large write that waits for memory.
     wanted_write: Option<usize>,
     /// When bytes were last received or consumed, or receiving was resumed.
-    pub(super) progress_at: Instant,
-    pub(super) is_paused: bool,
+    pub(crate) progress_at: Instant,
+    pub(crate) is_paused: bool,
     /// No command begins until the client has read some replies.
     pub(super) awaits_reader: bool,
     /// The connection has received its last reply. Further bytes are dropped.

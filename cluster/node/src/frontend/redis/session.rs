@@ -225,6 +225,8 @@ pub(crate) struct RedisSession {
     pub(super) requested_script: Option<Digest>,
     /// Ends when all replies are sent.
     pub(crate) is_closing: bool,
+    /// When it was opened, or last found with unfinished commands or unsent replies.
+    pub(crate) busy_at: annulus_engine::model::Instant,
 }
 
 impl RedisSession {

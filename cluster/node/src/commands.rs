@@ -62,7 +62,9 @@ pub use crate::commands::namespaces::{NsOutcome, apply_to_namespaces};
 pub use crate::commands::permissions::{LAST_ADMINISTRATOR, PermissionChange};
 pub use crate::commands::repair::RepairReply;
 pub use crate::commands::ring::{Copies, Imbalance, Replica, RingReply, RingReport, RingRow};
-pub(crate) use crate::commands::slow::{LatencyProfile, NODE_SLOW_LOG, ROWS_MAX as SLOW_ROWS_MAX};
+pub(crate) use crate::commands::slow::{
+    LatencyProfile, NODE_SLOW_LOG, NewestRequest, ROWS_MAX as SLOW_ROWS_MAX,
+};
 #[doc(hidden)]
 pub use crate::commands::slow::{
     SilentNode, SlowLog, SlowQuery, SlowReply, SlowRequest, Stall, TailVerdict,

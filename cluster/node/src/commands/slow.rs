@@ -122,6 +122,22 @@ impl SlowRequest {
     }
 }
 
+/// An entry of the Redis command SLOWLOG. It never leaves its node, and contains its key whoever may read it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NewestRequest {
+    /// Unique on its node, and greater for later requests.
+    pub(crate) id: u64,
+    pub(crate) ended_unix_us: u64,
+    pub(crate) duration_us: u64,
+    /// A Redis command, or else as [`SlowRequest::operation`].
+    pub(crate) command: &'static str,
+    pub(crate) ns: Option<String>,
+    pub(crate) key_prefix: Vec<u8>,
+    pub(crate) key_size: usize,
+    pub(crate) address: Option<std::net::IpAddr>,
+    pub(crate) client_name: Vec<u8>,
+}
+
 /// A time in which a shard did not look for requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stall {
@@ -187,6 +203,9 @@ pub struct SlowLog {
     pub(crate) in_flight_limit: Option<u32>,
     /// Its work for other shards and nodes.
     pub(crate) served: LatencyProfile,
+    /// After a merge, the newest comes first.
+    #[serde(skip)]
+    pub(crate) newest: Vec<NewestRequest>,
 }
 
 impl SlowLog {
@@ -207,6 +226,8 @@ impl SlowLog {
             add_profile(&mut self.served, &other.served);
             self.add_rows(other);
         }
+        self.newest.sort_by_key(|it| Reverse(it.id));
+        self.newest.truncate(limit);
         // The verdict needs some stalls, however few rows the client wants.
         self.keep_longest(2 * limit, limit.max(ROWS_DEFAULT));
         let (inner, mut rows): (Vec<_>, Vec<_>) =
@@ -233,6 +254,7 @@ impl SlowLog {
         self.note_in_flight_limit(other.in_flight_limit);
         self.requests.extend(other.requests);
         self.stalls.extend(other.stalls);
+        self.newest.extend(other.newest);
         other.step_cpu_us_max.into_iter().for_each(|(task, us)| self.note_step_cpu(task, us));
     }
 

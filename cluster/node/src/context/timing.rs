@@ -12,6 +12,7 @@
 //! grown, a request allocates nothing here.
 
 mod followers;
+mod newest;
 mod request;
 mod slow_log;
 
@@ -32,6 +33,8 @@ use crate::context::Context;
 use crate::context::answer::{Answer, Origin, PeerRequest};
 use crate::context::reply::Target;
 pub(crate) use crate::context::timing::followers::Follower;
+pub(crate) use crate::context::timing::newest::ClientLabel;
+use crate::context::timing::newest::{LISTED_NANOS_MIN, NewestRequests};
 pub(crate) use crate::context::timing::request::Label;
 use crate::context::timing::request::{Blocker, Clock, RequestId, Role, Sample, Tracked};
 use crate::context::timing::slow_log::RecentRequests;
@@ -84,12 +87,15 @@ struct State {
     logged_write: Option<RequestId>,
     /// Their replies leave at the end of this loop iteration.
     finished: Vec<Sample>,
+    /// The clients of the slow ones, by ascending index in `finished`.
+    slow_clients: Vec<(usize, ClientLabel)>,
     next_sweep: Instant,
     /// The whole time of the requests of this shard's clients, wherever they were executed.
     read_latency: Latency,
     write_latency: Latency,
     metrics: TimingMetrics,
     recent: RecentRequests,
+    newest: NewestRequests,
 }
 
 impl Timings {
@@ -103,11 +109,13 @@ impl Timings {
             tracked: AHashMap::new(),
             logged_write: None,
             finished: Vec::new(),
+            slow_clients: Vec::new(),
             next_sweep: now,
             read_latency: Latency::default(),
             write_latency: Latency::default(),
             metrics: TimingMetrics::default(),
             recent: RecentRequests::new(now),
+            newest: NewestRequests::default(),
         };
         let (immediate, is_within_tracked) = Default::default();
         Timings { shard, thread, immediate, is_within_tracked, state: RefCell::new(state) }
@@ -143,6 +151,7 @@ impl Timings {
                 sample.add(Stage::Socket, state.socket_nanos);
                 sample.add(Stage::Queue, nanos);
                 state.record(&self.thread, &sample, nanos);
+                state.list_if_slow(&sample, None, nanos);
             }
         }
         if !state.finished.is_empty() {
@@ -237,11 +246,29 @@ impl Timings {
 
     /// A request is answered. `answer` is `None` if the caller does not know it.
     pub(crate) fn finish(&self, id: Option<TrackingId>, answer: Option<&Answer<'_>>) {
+        self.finish_and_check(id, answer);
+    }
+
+    /// The same. Returns whether the request was slow; the caller should then call [`Timings::name_last`].
+    pub(crate) fn finish_and_check(
+        &self,
+        id: Option<TrackingId>,
+        answer: Option<&Answer<'_>>,
+    ) -> bool {
         let state = &mut *self.state.borrow_mut();
-        let Some(tracked) = id.and_then(|id| state.tracked.remove(&id.0)) else { return };
+        let Some(tracked) = id.and_then(|id| state.tracked.remove(&id.0)) else { return false };
         let mut sample = tracked.end(state.clock);
         sample.error = answer.and_then(error_of);
         state.finished.push(sample);
+        sample.nanos >= LISTED_NANOS_MIN
+    }
+
+    /// Records the client of the request that has just finished, and its Redis command if that is known.
+    pub(crate) fn name_last(&self, client: ClientLabel, command: Option<&'static str>) {
+        let state = &mut *self.state.borrow_mut();
+        let Some(Sample { label, .. }) = state.finished.last_mut() else { return };
+        label.command = command.unwrap_or(label.command);
+        state.slow_clients.push((state.finished.len() - 1, client));
     }
 
     /// An operation has ended that the shard ran on behalf of these tracked requests. They get its stages.
@@ -370,12 +397,24 @@ impl State {
 
     fn record_finished(&mut self, thread: &ShardTiming, turn_nanos: u64) {
         let mut finished = std::mem::take(&mut self.finished);
-        for sample in &mut finished {
+        for (index, sample) in finished.iter_mut().enumerate() {
             sample.add(Stage::Queue, turn_nanos);
             self.record(thread, sample, turn_nanos);
+            self.list_if_slow(sample, Some(index), turn_nanos);
         }
+        self.slow_clients.clear();
         finished.clear();
         self.finished = finished;
+    }
+
+    /// `index` is the sample's position in `finished`.
+    #[inline]
+    fn list_if_slow(&mut self, sample: &Sample, index: Option<usize>, turn_nanos: u64) {
+        if sample.nanos >= LISTED_NANOS_MIN && sample.role == Role::Client {
+            let found = self.slow_clients.binary_search_by_key(&index, |it| Some(it.0));
+            let client = found.ok().map(|at| self.slow_clients[at].1);
+            self.newest.add(sample, client, self.clock.now.after_nanos(turn_nanos), self.wall);
+        }
     }
 
     fn record(&mut self, thread: &ShardTiming, sample: &Sample, turn_nanos: u64) {
@@ -431,8 +470,10 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let state = &mut *self.timings.state.borrow_mut();
         let name_of = |id: NamespaceId| self.schema.resolve(id).map(|it| it.name.clone());
         let own = self.network.topology.own();
-        let log = state.recent.report(own, self.map, (state.clock.now, state.wall), name_of);
+        let mut log = state.recent.report(own, self.map, (state.clock.now, state.wall), name_of);
+        log.newest = state.newest.report(self.map, name_of);
         if reset {
+            state.newest.clear();
             state.recent = RecentRequests::new(self.now);
         }
         log

@@ -29,6 +29,7 @@ use crate::frontend::native::sessions::Session;
 use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::route::receive_from_node;
 use crate::frontend::redis::script_sharing;
+use crate::frontend::redis::slow_client::name_client;
 use crate::metrics::Stage;
 
 /// The connections and their sockets, which are both needed to answer.
@@ -63,11 +64,17 @@ impl Responder for Clients<'_> {
         if origin.is_client() {
             cx.count_failure(answer);
             let is_retried = error_of(answer).is_some_and(|it| self.is_retried_after(&origin, it));
+            let mut is_slow = false;
             match self.connections.redis.queues.clients_of(&origin) {
                 Some(clients) => cx.timings.finish_for(&origin, clients),
                 // The client sees one request, which lasts until the end of the second attempt or the last page.
                 None if is_retried || is_page => cx.timings.enter(Some(&origin), Stage::Queue),
-                None => cx.timings.finish(TrackingId::of(&origin), Some(answer)),
+                None => {
+                    is_slow = cx.timings.finish_and_check(TrackingId::of(&origin), Some(answer))
+                }
+            }
+            if is_slow {
+                name_client(self.connections, &cx.timings, &origin);
             }
         }
         match origin {
@@ -106,8 +113,11 @@ impl Responder for Clients<'_> {
             Origin::Redis(connection, place) => {
                 cx.admission.answered();
                 self.answer_redis(ReplyContext::of(cx), connection, place, answer);
-                if is_page && !self.reads_pages(&origin) {
-                    cx.timings.finish(TrackingId::of(&origin), None);
+                if is_page
+                    && !self.reads_pages(&origin)
+                    && cx.timings.finish_and_check(TrackingId::of(&origin), None)
+                {
+                    name_client(self.connections, &cx.timings, &origin);
                 }
             }
             // The task may have ended.

@@ -50,6 +50,7 @@ pub(crate) mod script_sharing;
 mod scripting;
 pub(crate) mod session;
 mod single_key;
+pub(super) mod slow_client;
 mod slowlog;
 mod step;
 mod table;

@@ -58,6 +58,8 @@ impl RequestId {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Label {
     pub(super) operation: &'static str,
+    /// The Redis command if it is known, and else the operation.
+    pub(super) command: &'static str,
     pub(super) namespace: Option<NamespaceId>,
     pub(super) key_size: usize,
     key_prefix: [u8; KEY_PREFIX_SIZE],
@@ -75,11 +77,28 @@ impl Label {
     fn with_whole_key(operation: &'static str, namespace: NamespaceId, key: &[u8]) -> Label {
         let (mut key_prefix, size) = ([0; KEY_PREFIX_SIZE], key.len().min(KEY_PREFIX_SIZE));
         key_prefix[..size].copy_from_slice(&key[..size]);
-        Label { operation, namespace: Some(namespace), key_size: key.len(), key_prefix }
+        Label {
+            operation,
+            command: operation,
+            namespace: Some(namespace),
+            key_size: key.len(),
+            key_prefix,
+        }
     }
 
     pub(crate) fn without_key(operation: &'static str) -> Label {
-        Label { operation, namespace: None, key_size: 0, key_prefix: [0; KEY_PREFIX_SIZE] }
+        Label {
+            operation,
+            command: operation,
+            namespace: None,
+            key_size: 0,
+            key_prefix: [0; KEY_PREFIX_SIZE],
+        }
+    }
+
+    #[inline]
+    pub(crate) fn with_command(self, command: &'static str) -> Label {
+        Label { command, ..self }
     }
 
     pub(crate) fn of(operation: &Operation<'_>) -> Label {

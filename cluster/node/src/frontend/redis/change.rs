@@ -97,6 +97,22 @@ pub(crate) struct Change {
 }
 
 impl Change {
+    /// The name of its first command.
+    #[inline]
+    pub(super) fn command_name(&self) -> &'static str {
+        match self.commands.first() {
+            Some((KeyCommand::Plain(verb), _)) => {
+                annulus_net::redis::table::COMMANDS[*verb as usize].name
+            }
+            Some((KeyCommand::Delifeq, _)) => "delifeq",
+            Some((KeyCommand::Dump, _)) => "dump",
+            Some((KeyCommand::Restore, _)) => "restore",
+            Some((KeyCommand::Hold { .. }, _)) => "rename",
+            Some((KeyCommand::Script(_), _)) => "eval",
+            None => "exec",
+        }
+    }
+
     /// The probable size of the replies of a change that only reads a value of this size.
     pub(super) fn expected_reply_size(&self, value_size: usize) -> usize {
         let size = value_size.saturating_mul(self.commands.len()).min(REPLY_BYTES_MAX);

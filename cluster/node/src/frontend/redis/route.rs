@@ -162,7 +162,8 @@ pub(super) fn queue_on_this_node<D: Disk, R: Runtime>(
 
 /// Begins to time a change that is about to be queued or forwarded.
 fn track<D: Disk, R: Runtime>(cx: &Context<D, R>, origin: &Origin, change: &Change) {
-    cx.timings.track(origin, Stage::Queue, Label::new("change", change.namespace, &change.key));
+    let label = Label::new("change", change.namespace, &change.key);
+    cx.timings.track(origin, Stage::Queue, label.with_command(change.command_name()));
 }
 
 /// The other node that should queue the changes of a key, if any.

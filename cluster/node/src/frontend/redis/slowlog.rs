@@ -1,6 +1,8 @@
-//! SLOWLOG: the slow log of this node, in the form of Redis.
+//! SLOWLOG: the newest slow requests of this node, in the form of Redis.
 //!
 //! Invariant: it requires the permissions of the admin command `slow`, and shows the same keys, escaped.
+
+use std::net::{Ipv4Addr, SocketAddr};
 
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
@@ -8,10 +10,8 @@ use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::Arguments;
 use annulus_net::server_connection::User;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 
-use crate::commands::{AdminRequest, SLOW_ROWS_MAX, SlowQuery, SlowReply, SlowRequest};
+use crate::commands::{AdminRequest, NewestRequest, SLOW_ROWS_MAX, SlowQuery};
 use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::context::{Context, TaskOwner};
@@ -73,15 +73,14 @@ impl Slowlog {
         let query = SlowQuery { readable: readable_namespaces(&cx.schema, user), ..self.query() };
         let log = cx.slow_log_of_node(&query);
         cx.spawn_as(TaskOwner::Client, "slow log", async move {
-            let mut requests = SlowReply::new(vec![log.await], &query).requests;
+            let requests = log.await.newest;
             let mut out = Vec::new();
             // These types are the same in both versions of the protocol.
             let reply = &mut Reply { out: &mut out, is_resp3: false };
             match self {
                 Slowlog::Get(count) => {
-                    requests.sort_by_key(|it| std::cmp::Reverse(it.id));
                     reply.array(count.min(requests.len()));
-                    requests.iter().take(count).for_each(|it| write_entry(it, reply));
+                    requests.iter().take(count).for_each(|it| write_entry(it, &query, reply));
                 }
                 Slowlog::Len => reply.count(requests.len()),
                 Slowlog::Reset => reply.simple("OK"),
@@ -91,24 +90,30 @@ impl Slowlog {
     }
 }
 
-/// The stages take the place of the client's name.
-fn write_entry(request: &SlowRequest, reply: &mut Reply<'_>) {
+fn write_entry(request: &NewestRequest, query: &SlowQuery, reply: &mut Reply<'_>) {
     reply.array(6);
     for number in [request.id, request.ended_unix_us / 1_000_000, request.duration_us] {
         reply.integer(number.try_into().unwrap_or(i64::MAX));
     }
-    let key = request.key_base64.as_ref().and_then(|key| STANDARD.decode(key).ok());
-    reply.array(1 + usize::from(key.is_some()));
-    reply.bulk(request.operation.as_bytes());
-    if let Some(key) = key {
-        let more = match request.key_size.unwrap_or(0).saturating_sub(key.len()) {
+    let shows_key =
+        request.key_size > 0 && request.ns.as_ref().is_some_and(|ns| query.readable.contains(ns));
+    reply.array(1 + usize::from(shows_key));
+    let command = match request.command {
+        "put" => "set",
+        "delete" => "del",
+        "script" => "eval",
+        other => other,
+    };
+    reply.bulk(command.to_ascii_uppercase().as_bytes());
+    if shows_key {
+        let more = match request.key_size - request.key_prefix.len() {
             0 => String::new(),
             size => format!("... ({size} more bytes)"),
         };
-        reply.bulk(format!("{}{more}", key.escape_ascii()).as_bytes());
+        reply.bulk(format!("{}{more}", request.key_prefix.escape_ascii()).as_bytes());
     }
-    reply.bulk(b"");
-    let stages: Vec<String> =
-        request.stages().iter().map(|(stage, us)| format!("{stage} {us}us")).collect();
-    reply.bulk(stages.join(", ").as_bytes());
+    // Clients split this at its last colon. The port is 0, as in CLIENT LIST.
+    let address = SocketAddr::new(request.address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), 0);
+    reply.bulk(address.to_string().as_bytes());
+    reply.bulk(&request.client_name);
 }

@@ -200,21 +200,40 @@ fn redis(client: &mut Pipeliner, command: &str) -> String {
     panic!("{command} was not answered");
 }
 
-#[test]
-fn slowlog_lists_a_redis_change_once_with_its_stage_and_escaped_key() {
+fn redis_client() -> Pipeliner {
     let (mut world, mut schema) = (World::new(), Schema::new(Compression::Lz4));
     schema.create("redis-0", &Settings::default(), Compression::Lz4).unwrap();
     world.server.set_schema(Rc::new(schema));
-    world.server.accepted_redis(REDIS, None, false);
-    let client = &mut Pipeliner::new(world);
+    world.server.accepted_redis(REDIS, Some([127, 0, 0, 7].into()), false);
+    Pipeliner::new(world)
+}
+
+#[test]
+fn slowlog_keeps_the_newest_requests_although_older_ones_were_as_slow() {
+    let client = &mut redis_client();
+    delay_log(client);
+    for number in 0..130 {
+        redis(client, &format!("SET k{number} v"));
+    }
+    redis(client, "GET k0");
+    assert_eq!(redis(client, "SLOWLOG LEN"), ":128\r\n");
+    assert!(redis(client, "SLOWLOG GET 1").contains("SET\r\n$4\r\nk129\r\n"));
+    let all = redis(client, "SLOWLOG GET -1");
+    assert!(all.contains("k2\r\n") && !all.contains("k1\r\n"), "{all}");
+}
+
+#[test]
+fn slowlog_lists_a_redis_change_once_with_its_client_and_escaped_key() {
+    let client = &mut redis_client();
+    redis(client, "CLIENT SETNAME shop");
     assert_eq!(redis(client, "SLOWLOG GET"), "*0\r\n");
     delay_log(client);
     assert_eq!(redis(client, r#"INCR "a\x1b""#), ":1\r\n");
     assert_eq!(redis(client, "SLOWLOG LEN"), ":1\r\n");
     let entries = redis(client, "SLOWLOG GET -1");
     assert!(entries.starts_with("*1\r\n*6\r\n"), "{entries}");
-    assert!(entries.contains("change\r\n$5\r\na\\x1b\r\n"), "{entries}");
-    assert!(entries.contains("\r\nlog_sync 50"), "{entries}");
+    assert!(entries.contains("INCR\r\n$5\r\na\\x1b\r\n"), "{entries}");
+    assert!(entries.ends_with("\r\n127.0.0.7:0\r\n$4\r\nshop\r\n"), "{entries}");
     let reply = report(client);
     assert_named(&reply, "log_sync", Stage::LogSync, None);
     assert_eq!(reply.verdict.unwrap().requests, 1);

@@ -342,3 +342,15 @@ fn upload_may_take_longer_than_other_requests() {
     let made = as_operator(&bucket, &nodes[0], &["backup", BUCKET]).expect_code(0).json();
     assert!(bytes(&made, "copied_by_nodes") >= 320_000, "{made}");
 }
+
+#[test]
+#[ignore = "slow"]
+fn unanswered_upload_is_repeated() {
+    let (dir, bucket) = (scratch(), Bucket::start());
+    let nodes = cluster(1, |id| with_bucket(setup(dir.path(), id), &bucket, "node"));
+    fill(&nodes[0], 0..10);
+    bucket.state().unanswered = 1;
+    schedule::release_slot();
+    let _ = as_operator(&bucket, &nodes[0], &["backup", BUCKET]).expect_code(0);
+    assert_eq!(bucket.state().unanswered, 0);
+}

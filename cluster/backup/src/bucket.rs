@@ -3,22 +3,27 @@
 //! Invariant: only variables with the provider's prefix are used. Values that become part of a URL or an HTTP header are
 //! validated first, because `object_store` panics on invalid ones. No message contains the value of a credential.
 
+mod progress;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
-use object_store::aws::AmazonS3ConfigKey;
-use object_store::azure::AzureConfigKey;
-use object_store::gcp::GoogleConfigKey;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
+use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
+use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreScheme, parse_url_opts};
 use url::Url;
 
+use self::progress::ProgressConnector;
 use super::compat::{StoreFailure, store_failure};
 
 /// The library limits each whole request to 30 s. A body above this size may need longer on a slow link,
 const LARGE_BODY_SIZE: usize = 64 << 10;
-/// and gets this time instead.
+/// and gets this time instead, while it makes progress.
 const UPLOAD_TIMEOUT: &str = "30m";
 
 /// The clients of a bucket. It dereferences to the one for reads and small requests.
@@ -152,17 +157,45 @@ pub(super) fn open(url: &Url) -> Result<Bucket, BucketError> {
     });
     let provider = Provider::of(url)?;
     let mut options = options(provider, url, &environment.collect())?;
-    let requests = client(provider, url, &mut options)?;
+    let (requests, root) = client(provider, url, &mut options)?;
+    let requests: Arc<dyn ObjectStore> = Arc::new(PrefixStore::new(requests, root.clone()));
     // A timeout that the user has set applies to all requests.
-    options.entry(format!("{}TIMEOUT", provider.prefix())).or_insert(UPLOAD_TIMEOUT.to_owned());
-    Ok(Bucket { requests, uploads: client(provider, url, &mut options)? })
+    if options.insert(format!("{}TIMEOUT", provider.prefix()), UPLOAD_TIMEOUT.to_owned()).is_some()
+    {
+        return Ok(Bucket { uploads: Arc::clone(&requests), requests });
+    }
+    let uploads = upload_client(provider, url, &options).map_err(BucketError::Store)?;
+    Ok(Bucket { requests, uploads: Arc::new(PrefixStore::new(uploads, root)) })
+}
+
+fn upload_client(
+    provider: Provider,
+    url: &Url,
+    options: &Variables,
+) -> object_store::Result<Box<dyn ObjectStore>> {
+    let connector = ProgressConnector(Duration::from_secs(1));
+    // The builders have the same methods, but no common trait.
+    macro_rules! build {
+        ($builder:ty) => {{
+            let mut builder = <$builder>::new().with_url(url.as_str());
+            for (name, value) in options {
+                builder = builder.with_config(name.to_ascii_lowercase().parse()?, value);
+            }
+            Box::new(builder.with_http_connector(connector).build()?)
+        }};
+    }
+    Ok(match provider {
+        Provider::Amazon => build!(AmazonS3Builder),
+        Provider::Google => build!(GoogleCloudStorageBuilder),
+        Provider::Azure => build!(MicrosoftAzureBuilder),
+    })
 }
 
 fn client(
     provider: Provider,
     url: &Url,
     options: &mut Variables,
-) -> Result<Arc<dyn ObjectStore>, BucketError> {
+) -> Result<(Box<dyn ObjectStore>, Path), BucketError> {
     let lacks_certificates = |error: &object_store::Error| {
         store_failure(&describe(error)) == Some(StoreFailure::NoCertificates)
     };
@@ -173,7 +206,7 @@ fn client(
         opened = parse_url_opts(url, &*options);
     }
     match opened {
-        Ok((store, root)) => Ok(Arc::new(PrefixStore::new(store, root))),
+        Ok(opened) => Ok(opened),
         Err(error) if lacks_certificates(&error) => Err(BucketError::NoCertificates),
         Err(error) => Err(BucketError::Store(error)),
     }

@@ -33,8 +33,8 @@ pub(super) const PROOF_DIR: &str = "logs/proofs";
 const REPLY_DELAY_MAX: Duration = Duration::from_secs(5);
 /// A transfer ends if the coordinator sends no request for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A transfer fails if it does not advance for this long. A bucket's requests time out earlier, a mount's never.
-const STALL_TIMEOUT: Duration = Duration::from_secs(35 * 60);
+/// A transfer to a directory fails if it does not advance for this long. A bucket's requests have their own limits.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bounds the transfers of a series, and the requests that wait for the worker.
 const TRANSFERS_MAX: usize = 128;
 /// Most bytes of a table that are read at once.
@@ -281,8 +281,12 @@ impl Task {
             }
         };
         let mut progress = self.progress.subscribe();
-        let stalled =
-            async { while let Ok(Ok(())) = timeout(STALL_TIMEOUT, progress.changed()).await {} };
+        let stalled = async {
+            if self.target.directory().is_none() {
+                std::future::pending::<()>().await;
+            }
+            while let Ok(Ok(())) = timeout(STALL_TIMEOUT, progress.changed()).await {}
+        };
         match select(pin!(work), pin!(stalled)).await {
             Either::Left((crc32c, _)) => {
                 Ok(Progress { offset: self.transfer.size, crc32c: Some(crc32c?) })

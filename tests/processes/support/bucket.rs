@@ -23,6 +23,8 @@ pub(crate) struct State {
     pub moved: BTreeMap<String, usize>,
     /// How long a request with more than 100 kB takes, as on a slow link.
     pub large_body_delay: Duration,
+    /// How many of the next such requests get no response.
+    pub unanswered: usize,
     /// Whether parts of multipart uploads are refused.
     pub refuses_parts: bool,
     /// Whether uploads without a checksum are refused, as with Object Lock.
@@ -78,6 +80,13 @@ fn serve(mut stream: &TcpStream, state: &RwLock<State>) -> io::Result<()> {
     let (received, delay) =
         (request.body.len(), state.read().expect("no request has panicked").large_body_delay);
     if received > 100_000 {
+        let mut locked = state.write().expect("no request has panicked");
+        if locked.unanswered > 0 {
+            locked.unanswered -= 1;
+            drop(locked);
+            return stream.read(&mut [0]).map(drop);
+        }
+        drop(locked);
         #[expect(clippy::disallowed_methods, reason = "the link is slow in real time")]
         std::thread::sleep(delay);
     }

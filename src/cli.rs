@@ -7,6 +7,7 @@ mod add;
 mod admin;
 mod arguments;
 mod backup;
+mod backup_check;
 mod cert;
 mod changes;
 mod compact;

@@ -100,7 +100,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The newest complete backup is more than 2 days old"
-          description: "Check the log of the running node with the lowest ID, which makes the backups. This threshold assumes that backup-every is 1 day. See docs/operating/backup.md."
+          description: "Run annulus status --check backups. This threshold assumes that backup-every is 1 day. See docs/operating/backup.md."
       - alert: AnnulusBackupFailing
         expr: annulus_backup_failing == 1
         for: 10m

@@ -58,10 +58,12 @@ pub(super) fn run<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T
 /// the process then ends by that signal.
 fn run_with_leases<T>(
     connector: Connector,
+    bar: ProgressBar,
     work: impl AsyncFnOnce(&Connector) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
     let signals = Signals::catch()?;
-    let session = Rc::new(signals.session());
+    let session =
+        Rc::new(signals.session().with_notices(move |it| bar.suspend(|| print_error(it))));
     let connector = &Connector::new(connector.options, connector.access, session);
     run(async {
         let stopped = pin!(async {
@@ -123,7 +125,7 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
     let is_json = arguments.server.json;
     let Some(every) = arguments.every else {
         let bar = bar(true);
-        let summary = run_with_leases(connector, async |connector| {
+        let summary = run_with_leases(connector, bar.clone(), async |connector| {
             Ok(create(connector, &target, &options, &bar).await?)
         });
         bar.finish_and_clear();
@@ -137,7 +139,7 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
     if options.keep.is_some_and(|keep| keep < every.0) {
         print_error("--keep is shorter than --every, so each backup removes all earlier ones");
     }
-    run_with_leases(connector, async |connector| {
+    run_with_leases(connector, ProgressBar::hidden(), async |connector| {
         let (connector, catalog) = (connector.clone(), Rc::default());
         let mut plan = Plan::new(connector, target, catalog, options, every.0);
         plan.unbroken_from = arguments.archive.then(Rc::default);

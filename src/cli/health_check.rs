@@ -5,7 +5,7 @@
 use annulus_node::commands::ClusterStatus;
 use annulus_node::health::HealthState;
 
-use crate::cli::{Exit, Failure, Outcome};
+use crate::cli::{Exit, Failure, Outcome, backup_check};
 
 /// What `status --check` requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -14,11 +14,17 @@ pub(crate) enum RequiredHealth {
     Healthy,
     /// The cluster is healthy or degraded, so requests succeed.
     Available,
+    /// The scheduled backups and the archive are up to date, and fail on no node.
+    Backups,
 }
 
 /// Fails unless the cluster is in the required state.
 pub(super) fn outcome(status: &ClusterStatus, required: Option<RequiredHealth>) -> Outcome {
     let Some(required) = required else { return Ok(Exit::Success) };
+    if required == RequiredHealth::Backups {
+        return backup_check::problem(status)
+            .map_or(Ok(Exit::Success), |it| Err(Failure::negative(it)));
+    }
     let Some(health) = &status.health else {
         return Err(Failure::negative(
             "cannot check the health: the node runs an older version; upgrade it, or use --addr to connect to an \

@@ -105,6 +105,10 @@ async fn store_next(
         tracing::warn!(missing = head.path, "{DISAPPEARED}");
         last = None;
     }
+    // A new series discards the journals of the old one, which another node may be able to continue.
+    if last.is_none() && super::marker::read(target).await?.is_none() {
+        return Err(BackupError::Failed(format!("the contents of {target} have just disappeared")));
+    }
     let lost = lost.map(|head| head.moment);
     let (mut position, mut rotation) = advance(connector, nodes, last.as_ref()).await?;
     let errors = rotation.replies.iter().filter_map(|reply| reply.as_ref().err());

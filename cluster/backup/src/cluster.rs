@@ -12,7 +12,7 @@ use annulus_node::commands::{
     AdminCommand, BackupDetails, ClusterStatus, Command, JournalRequest, JournalStep, NodeRow,
     NodeState,
 };
-use annulus_node::health::Outage;
+use annulus_node::health::{Fault, Outage};
 use annulus_node::metadata::upgrade::LEVELS;
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +39,8 @@ pub(super) struct ClusterInfo {
     pub(super) has_majority: bool,
     /// The shards that have lost their drive and not caught up yet.
     pub(super) rebuilding: MissingShards,
+    /// The nodes with unreadable data.
+    pub(super) damaged: Vec<u32>,
     /// The format version that the cluster has finalized.
     pub(super) level: u16,
     /// The last journals that the archive has stored, according to the nodes.
@@ -96,6 +98,8 @@ impl ClusterInfo {
         let directories = Directories { created_us: created_us.collect(), is_standalone };
         let has_majority = 2 * directories.created_us.len() > status.nodes.len();
         let rebuilding = rebuilding_shards(&status);
+        let damaged = status.details.iter().filter(|(_, it)| it.faults.contains(Fault::Damaged));
+        let damaged = damaged.map(|(id, _)| *id).collect();
         let replied = status.details.values().filter(|it| it.created_us.is_some());
         let outages: Option<Vec<Outage>> = replied.map(|it| it.faults.outage()).collect();
         let outage = outages.and_then(|all| all.first().copied());
@@ -110,6 +114,7 @@ impl ClusterInfo {
             directories,
             has_majority,
             rebuilding,
+            damaged,
             archived,
             outage,
             wall_us,
@@ -134,20 +139,30 @@ impl ClusterInfo {
     }
 }
 
-/// The node with a target and the lowest ID that is up. Nodes that have found a backup in their target come first, then
-/// those with `backup-archive`, and then those with `backup-users`. A node remembers what it has found, so an outage of
-/// the target does not move the archive and its leases.
+/// The node with a target and the lowest ID that is up. Nodes that have found a backup in their target come first, so
+/// that a wrong target never gets the backups. Next come those that can use their target, those with `backup-archive`,
+/// those with `backup-users`, and those that have not yielded for longest.
 fn choose_scheduler(nodes: &[NodeRow], backups: &BTreeMap<u32, BackupDetails>) -> Option<u32> {
     // A node of an earlier release reports no options, and considers only IDs.
     let are_all_known =
         nodes.iter().all(|row| row.state() != NodeState::Up || backups.contains_key(&row.id));
-    let lacks = |it: &BackupDetails| [it.newest_us.is_none(), !it.has_archive, !it.has_users];
+    // It would not take over from a node that fails either.
+    let may_hand_over =
+        backups.values().all(|it| it.target.is_none() || it.every_seconds.is_some());
+    let drawbacks = |it: &BackupDetails| {
+        let lacks = [
+            it.newest_us.is_none(),
+            it.is_unusable && may_hand_over,
+            !it.has_archive,
+            !it.has_users,
+        ];
+        (lacks, it.yielded_us.filter(|_| may_hand_over))
+    };
     let rank = |row: &NodeRow| match row.state() {
-        NodeState::Up if are_all_known => (0, lacks(&backups[&row.id])),
-        NodeState::Up => (0, [false; 3]),
+        NodeState::Up => (0, are_all_known.then(|| drawbacks(&backups[&row.id]))),
         // A new node has not reached all others yet, so it acts only if none of them can have a target.
-        NodeState::Joining | NodeState::Leaving => (2, [false; 3]),
-        _ => (1, [false; 3]),
+        NodeState::Joining | NodeState::Leaving => (2, None),
+        _ => (1, None),
     };
     let candidates =
         nodes.iter().filter(|row| backups.get(&row.id).is_none_or(|it| it.target.is_some()));
@@ -261,6 +276,10 @@ mod tests {
                     details.has_archive = options.contains("archive");
                     details.has_users = options.contains("users");
                     details.newest_us = options.contains("found").then_some(1);
+                    details.every_seconds = (!options.contains("old")).then_some(1);
+                    details.is_unusable = options.contains("unusable");
+                    details.yielded_us =
+                        options.split_once("yielded ").map(|it| it.1.parse().unwrap());
                     backups.insert(id, details);
                 }
             }
@@ -275,6 +294,23 @@ mod tests {
         assert_eq!(choose(&[("up", users), ("up", Some("target found"))]), Some(2));
         assert_eq!(choose(&[("up", none), ("joining", full)]), Some(2));
         assert_eq!(choose(&[("down", None), ("joining", full)]), Some(1));
+        for (options, chosen) in [
+            (["archive unusable", ""], 2),
+            (["unusable", "unusable"], 1),
+            (["found unusable", ""], 1),
+            (["unusable", "old"], 1),
+            (["yielded 5", ""], 2),
+            (["yielded 5", "yielded 6"], 1),
+            (["yielded 5", "unusable"], 1),
+            (["yielded 5", "old"], 1),
+        ] {
+            let options = options.map(|it| format!("target {it}"));
+            assert_eq!(
+                choose(&options.each_ref().map(|it| ("up", Some(&**it)))),
+                Some(chosen),
+                "{options:?}"
+            );
+        }
     }
 
     #[test]

@@ -377,14 +377,20 @@ impl<'a> Copying<'a> {
         let size =
             u32::try_from(job.file.size - offset).map_or(READ_SIZE, |left| left.min(READ_SIZE));
         self.connector.session.pace(size.into(), job.rate).await;
-        let cause = match self.fetch(job, offset, size).await {
-            Ok(bytes) if bytes.len() == size as usize => {
-                self.bar.inc(size.into());
-                return Some(bytes);
-            }
-            Ok(_) => "the file is shorter than the node reported".to_owned(),
-            Err(error) => backup_error(error).to_string(),
-        };
+        let what = format!(
+            "node {} to send its files, for up to {} s",
+            job.node.id,
+            self.timeout.as_secs()
+        );
+        let cause =
+            match self.connector.session.waiting_for(&what, self.fetch(job, offset, size)).await {
+                Ok(bytes) if bytes.len() == size as usize => {
+                    self.bar.inc(size.into());
+                    return Some(bytes);
+                }
+                Ok(_) => "the file is shorter than the node reported".to_owned(),
+                Err(error) => backup_error(error).to_string(),
+            };
         let error = format!("cannot read {} from node {}: {cause}", job.file.name, job.node.id);
         self.lost.borrow_mut().entry(job.node.id).or_insert(BackupError::Failed(error));
         None

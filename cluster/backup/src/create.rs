@@ -76,8 +76,12 @@ async fn back_up(
 ) -> Result<BackupSummary> {
     let (cluster, catalog) = (ClusterInfo::fetch_for_backup(connector).await?, Catalog::default());
     catalog.was_owned.set(options.was_owned);
-    marker::claim(target, &cluster, &catalog).await?;
-    let lock = connector.session.unless_stopped(Lock::take(target)).await?;
+    let session = &connector.session;
+    session.waiting_for(&target.to_string(), marker::claim(target, &cluster, &catalog)).await?;
+    let lock =
+        session.waiting_for("the target's lock, which another backup has left", Lock::take(target));
+    let lock =
+        session.unless_stopped(lock).await.inspect_err(|_| session.was_locked_out.set(true))?;
     let summary = lock.hold(async {
         // The target may have been transferred while this process waited for the lock.
         marker::claim(target, &cluster, &catalog).await?;
@@ -115,7 +119,13 @@ async fn back_up(
             Vec::from_iter(listing.of_cluster(&cluster.id).filter(|it| it.begun_us >= since_us));
         let last_complete = own.iter().rposition(|it| it.is_complete()).unwrap_or(0);
         check_lost_disks(&backup, &own[last_complete..], &cluster)?;
-        backup.sequence =
+        let mut damaged = cluster.damaged.clone();
+damaged.retain(|node| !backup.missing_nodes.contains(node));
+if !damaged.is_empty() && !backup.missing_nodes.is_empty() {
+session.notice(&format!("warning: the backup lacks {}, and the data of {} is damaged, so writes in the damaged ranges \
+                 may be missing. Back up again when all nodes are up", name_nodes(&backup.missing_nodes), name_nodes(&damaged)));
+}
+backup.sequence =
             Some(listing.backups.last().map_or(0, |last| last.sequence).saturating_add(1));
         backup.begun_us = Some(begun_us);
         backup.is_standalone = cluster.directories.is_standalone;

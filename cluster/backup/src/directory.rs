@@ -304,6 +304,11 @@ fn is_staged(name: &str) -> bool {
     name.rsplit_once('#').is_some_and(|(_, number)| number.parse::<u32>().is_ok())
 }
 
+/// A drive of a node can contain any of its shards.
 fn is_data_directory(dir: &Path) -> bool {
-    dir.join("shard-000").join(identity::FILE_NAME).exists()
+    let is_shard = |path: PathBuf| path.join(identity::FILE_NAME).exists();
+    let entries = || fs::read_dir(dir).into_iter().flatten().flatten();
+    is_shard(dir.join("shard-000"))
+        || entries()
+            .any(|it| it.file_name().to_string_lossy().starts_with("shard-") && is_shard(it.path()))
 }

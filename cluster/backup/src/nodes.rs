@@ -119,7 +119,8 @@ impl DiskFaults {
             let has = |fault: &Fault| faults.contains(fault) && node.faults.contains(*fault);
             let is_partial = status.reply.level >= Offer::PARTIAL_LEVEL
                 && node.drives.iter().any(|it| !it.has_failed)
-                && !has(&Fault::DiskFull);
+                && !has(&Fault::DiskFull)
+                && (!has(&Fault::Damaged) || has(&Fault::DiskFailed));
             match faults.iter().any(has) {
                 true if is_partial => found.has_partial_node = true,
                 true => found.left_out.push(*id),

@@ -119,6 +119,18 @@ pub(super) struct SuspendedJournal {
 }
 
 impl Suspended {
+    /// Greater for each later suspension of the shard.
+    #[must_use]
+    pub fn moment(&self) -> u64 {
+        self.moment
+    }
+
+    /// The names of the journals' files, without any directory.
+    pub fn file_names(&self) -> impl Iterator<Item = &std::ffi::OsStr> {
+        let files = self.ended.iter().chain([&self.open]).flat_map(|journal| &journal.files);
+        files.filter_map(|(name, _)| Path::new(name).file_name())
+    }
+
     /// Whether any of the journals contains a write.
     #[must_use]
     pub fn has_files(&self) -> bool {

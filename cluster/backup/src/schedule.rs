@@ -18,6 +18,7 @@ use super::completeness::Required;
 use super::create::{BackupOptions, BackupSummary, create};
 use super::session::{Leases, Session};
 use super::target::Target;
+use super::uploader::proof_path;
 use super::{BackupError, Connector, Result, archive, marker, users};
 
 /// Longest time between two checks of the target, and between two attempts.
@@ -53,6 +54,8 @@ pub enum Event {
     Made(Box<BackupSummary>),
     /// The target was compared with those of the other nodes; an error if it differs.
     Compared(Option<BackupError>),
+    /// A backup is due, but another node must make it.
+    Deferred,
 }
 
 /// Who continues the archive.
@@ -106,6 +109,7 @@ impl Plan {
             None => {}
         }
         if !self.is_responsible(&cluster)? {
+            report(Event::Deferred);
             return Ok(recheck(self.every));
         }
         let created = create(&self.connector, &self.target, &options, &ProgressBar::hidden()).await;
@@ -134,11 +138,15 @@ impl Plan {
         let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
         if !self.is_responsible(&cluster)? {
             unbroken_from.take();
+            self.connector.session.incomplete_since.take();
             self.catalog.users.forget();
             self.connector.session.forget(Leases::Archive);
             return Ok(Archiver::Other);
         }
-        marker::claim(&self.target, &cluster, &self.catalog).await?;
+        marker::claim(&self.target, &cluster, &self.catalog).await.inspect_err(|_| {
+            // The previous archiver no longer renews the journals.
+            cluster.archived.iter().for_each(|it| self.connector.session.lease(&it.series));
+        })?;
         let users = match self.options.users {
             true => self.record_users(&cluster).await,
             false => Ok(()),
@@ -148,6 +156,18 @@ impl Plan {
         // While the archive fails, a further backup would not be continued either.
         unbroken_from.replace(stepped.clone().ok());
         stepped.and(users).map(|()| Archiver::ThisProcess)
+    }
+
+    /// Checks that this process reaches the cluster, and can write to the target. A new target stays unchanged.
+    pub async fn probe(&self) -> Result<()> {
+        let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
+        if marker::check(&self.target, &cluster, &self.catalog).await? {
+            let path = proof_path(self.own.unwrap_or(0).into());
+            self.target.put(&path, cluster.id.into()).await?;
+            // Only retention needs to delete.
+            let _ = self.target.delete(&path).await;
+        }
+        Ok(())
     }
 
     async fn record_users(&self, cluster: &ClusterInfo) -> Result<()> {

@@ -22,6 +22,9 @@ use super::{BackupError, Connector, Result};
 
 /// Time between two renewals. A lease lasts for 90 s.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
+/// How long a wait lasts before it is reported, and the time between its further reports.
+const NOTICE_DELAY: Duration = Duration::from_secs(5);
+const NOTICE_INTERVAL: Duration = Duration::from_secs(30);
 /// How soon a request to stop is noticed.
 const STOP_POLL: Duration = Duration::from_millis(50);
 
@@ -38,7 +41,15 @@ pub struct Session {
     pub(super) incomplete_since: Cell<Option<Instant>>,
     pub(super) memory: Arc<Memory>,
     is_stopped: Option<Box<dyn Fn() -> bool>>,
+    /// Without it, notices are logged.
+    show_notice: Option<ShowNotice>,
+    /// The notices of the last [`NOTICE_INTERVAL`].
+    notices: RefCell<BTreeMap<String, Instant>>,
+    /// Whether the last backup has failed to take the target's lock.
+    pub(super) was_locked_out: Cell<bool>,
 }
+
+type ShowNotice = Box<dyn Fn(&str)>;
 
 /// A limit on the reads of backups and the archive together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +77,42 @@ impl Session {
     #[must_use]
     pub fn with_memory(self, memory: Arc<Memory>) -> Session {
         Session { memory, ..self }
+    }
+
+    /// Passes on what the work is waiting for.
+    #[must_use]
+    pub fn with_notices(self, show: impl Fn(&str) + 'static) -> Session {
+        Session { show_notice: Some(Box::new(show)), ..self }
+    }
+
+    /// Whether a backup has failed to take the target's lock since the last call.
+    pub fn take_lock_failure(&self) -> bool {
+        self.was_locked_out.take()
+    }
+
+    /// Reports this, unless it has just been reported.
+    pub(super) fn notice(&self, message: &str) {
+        let mut notices = self.notices.borrow_mut();
+        notices.retain(|_, at| at.elapsed() < NOTICE_INTERVAL);
+        if notices.contains_key(message) {
+            return;
+        }
+        notices.insert(message.to_owned(), monotonic_now());
+        match &self.show_notice {
+            Some(show) => show(message),
+            None => tracing::info!("{message}"),
+        }
+    }
+
+    /// Does `work`, and reports it if it takes long.
+    pub(super) async fn waiting_for<T>(&self, what: &str, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        loop {
+            match tokio::time::timeout(NOTICE_DELAY, &mut work).await {
+                Ok(output) => return output,
+                Err(_) => self.notice(&format!("the backup is waiting for {what}")),
+            }
+        }
     }
 
     pub fn is_stopped(&self) -> bool {

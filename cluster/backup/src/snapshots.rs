@@ -12,7 +12,8 @@
 //! that write began.
 //!
 //! A snapshot needs a flush. Drives that cannot take one are therefore left out, and after a failed attempt all nodes
-//! with a full disk. As for unreachable nodes, `completeness.rs` decides whether the rest has every acknowledged write.
+//! with a full disk or damaged data. As for unreachable nodes, `completeness.rs` decides whether the rest has every
+//! acknowledged write.
 
 mod legacy;
 
@@ -20,7 +21,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use annulus_node::commands::{JournalStep, PAUSE_MS_MAX};
-use annulus_node::health::Fault::{DiskFailed, DiskFull, DiskStalled};
+use annulus_node::health::Fault::{Damaged, DiskFailed, DiskFull, DiskStalled};
 use annulus_node::metadata::namespaces::Mode;
 use futures_util::future::try_join_all;
 use serde_json::Value;
@@ -34,7 +35,7 @@ use super::nodes::{
     DiskFaults, FLUSH_TIMEOUT, Node, ReachableNodes, Rotation, name_nodes, reach, rotate,
 };
 use super::reply::Collected;
-use super::session::{Leases, release};
+use super::session::{Leases, Session, release};
 use super::{BackupError, Connector, Result, random_number};
 
 /// How often the snapshots are taken if nodes keep failing or changing.
@@ -95,15 +96,21 @@ pub(super) async fn make(
         match attempt(connector, copying, plan, required, &faults).await {
             Ok(backup) => return Ok(backup),
             Err(SnapshotError::Interrupted(error)) if attempts < ATTEMPTS_MAX => {
-                tracing::info!(%error, "retrying the snapshots of the backup");
+                connector.session.notice(&format!("retrying the snapshots of the backup after attempt {attempts} of {ATTEMPTS_MAX}: {error}"));
                 (attempts, interrupted) = (attempts + 1, Some(monotonic_now()));
-                faults = DiskFaults::find(connector, &[DiskFailed, DiskStalled, DiskFull]).await;
+                faults = DiskFaults::find(connector, &[DiskFailed, DiskStalled, DiskFull, Damaged])
+                    .await;
             }
             // The backup may need those nodes, and then fails with their error.
             Err(SnapshotError::NotBegun(_)) if !faults.left_out.is_empty() => {
                 faults.left_out.clear()
             }
-            Err(SnapshotError::NotBegun(_)) if is_waiting => {}
+            Err(SnapshotError::NotBegun(error)) if is_waiting => {
+                let seconds = RESTART_TIMEOUT.as_secs();
+                connector.session.notice(&format!(
+                    "the backup is waiting up to {seconds} s for nodes to return: {error}"
+                ));
+            }
             Err(
                 SnapshotError::NotBegun(error)
                 | SnapshotError::Interrupted(error)
@@ -125,14 +132,18 @@ async fn attempt(
     faults: &DiskFaults,
 ) -> std::result::Result<Backup, SnapshotError> {
     let SnapshotPlan { cluster, name, known, format } = plan;
-    let mut reached = reach(connector).await.map_err(SnapshotError::NotBegun)?;
+    let session = &connector.session;
+    let reached = session.waiting_for("all nodes to reply", reach(connector)).await;
+    let mut reached = reached.map_err(SnapshotError::NotBegun)?;
     reached.leave_out(&faults.left_out);
     let series = format!("{name}-{:x}", random_number().map_err(SnapshotError::Final)?);
     connector.session.lease(&series);
     let mut backup = Backup::new(name.to_owned());
     let files = if format == Format::Current && reached.outdated.is_empty() {
-        let sequence = start(&reached, faults, &series, required).await?;
-        let recorded = record(&reached.nodes, &series, sequence, required, &mut backup).await;
+        let starting = start(&reached, faults, &series, required);
+        let sequence = session.waiting_for("the nodes to open their journals", starting).await?;
+        let recorded =
+            record(session, &reached.nodes, &series, sequence, required, &mut backup).await;
         recorded.map_err(SnapshotError::Interrupted)?
     } else {
         legacy::describe(connector, &reached, &mut backup)
@@ -182,14 +193,19 @@ async fn start(
 
 /// Takes the snapshots and ends the journals. Returns the files of each node.
 async fn record(
+    session: &Session,
     nodes: &[Node],
     series: &str,
     open: u64,
     required: Required,
     backup: &mut Backup,
 ) -> Result<Vec<NodeFiles>> {
-    let snapshots =
-        nodes.iter().map(|it| it.step::<Value>(series, JournalStep::Snapshot, FLUSH_TIMEOUT));
+    let snapshots = nodes.iter().map(async |node| {
+        let what = format!("node {} to flush its memory and take a snapshot", node.id);
+        session
+            .waiting_for(&what, node.step::<Value>(series, JournalStep::Snapshot, FLUSH_TIMEOUT))
+            .await
+    });
     try_join_all(snapshots).await?;
     let shards = nodes.iter().map(|node| node.client().welcome().map_or(2, |it| it.shard_count));
     let mut pause_ms = if shards.sum::<u32>() > 1 { PAUSE_MS_MIN } else { 0 };
@@ -208,8 +224,9 @@ async fn record(
         (pause_ms, sequence) = (enough_ms.max(2 * pause_ms).min(PAUSE_MS_MAX), sequence + 1);
         tokio::time::sleep(CUT_DELAY).await;
     };
+    let finishing = collect(nodes, series, &rotation, JournalStep::Finish { sequence });
     let (interval, collected) =
-        collect(nodes, series, &rotation, JournalStep::Finish { sequence }).await?;
+        session.waiting_for("the nodes to list their files", finishing).await?;
     check(required, &interval)?;
     backup.moment = rotation.moment();
     backup.set_backup_interval(interval);

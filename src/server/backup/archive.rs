@@ -11,40 +11,30 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
 use annulus_backup::BackupError;
-use annulus_backup::recorder::{ARCHIVE_PREFIX, Recorder, Suspended};
+use annulus_backup::recorder::Recorder;
 use annulus_backup::stops::{StoppedNode, store_without_journal};
 use annulus_backup::target::Target;
 use annulus_engine::driver::{RingDisk, ShardRuntime, host_clocks};
 use annulus_engine::shard::Shard;
 use annulus_node::commands::JOURNAL_DIR;
-use serde::{Deserialize, Serialize};
 
 use crate::backup::collection::may_be_partial;
+use crate::backup::linked;
 use crate::backup::schedule::{THREAD_NAME, key};
+use crate::backup::suspended::{self, directory, file_name, is_standalone, read, series_in};
 use crate::layout::BACKUP_PREFIX;
-use crate::layout::SNAPSHOT_DIR;
 use crate::node::Node;
-use annulus_config::durable;
 
 /// The least time for storing the last writes, even after a slow drain.
 const STORE_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 /// The same if a stalled drive has used up the time of the stop. The process cannot exit before that drive replies.
 const STALLED_STORE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The content of a shard's file in the directory of a series.
-#[derive(Serialize, Deserialize)]
-struct SuspendedFile {
-    /// A copy that is opened apart from its cluster must not continue that cluster's archive.
-    is_standalone: bool,
-    series: Suspended,
-}
-
-fn is_configured(node: &Node) -> bool {
+pub(super) fn is_configured(node: &Node) -> bool {
     node.config().backup.as_ref().is_some_and(|it| it.archive)
 }
 
@@ -58,6 +48,10 @@ pub(crate) fn resume(
     // A node that has joined has no series yet, even if it has restarted since.
     if is_configured(node) && node.has_other_members() {
         node.update_backups(|health| health.progress.is_awaited = true);
+    }
+    linked::remove_orphans(node, number as usize);
+    if let Err(error) = suspended::gather(node, number) {
+        tracing::warn!(shard = number, %error, "cannot move the archive's journal to the shard's drive");
     }
     for name in series_of(node) {
         let dir = directory(node, &name, number);
@@ -86,26 +80,12 @@ pub(crate) async fn suspend(
 ) {
     let number = shard.identity().shard;
     for (name, suspended) in recorder.suspend(shard).await {
-        let dir = directory(node, &name, number);
         if let Some(empty) = suspended.as_ref().ok().filter(|it| !it.has_files()) {
-            let key = (name, number);
+            let key = (name.clone(), number);
             node.update_backups(|it| _ = it.progress.empty_journals.insert(key, empty.clone()));
         }
-        let saved =
-            closed.clone().and(suspended).map_err(|it| io::Error::other(it.to_string())).and_then(
-                |series| {
-                    // The journal files are durable, but their names are not yet.
-                    std::fs::File::open(dir.join(JOURNAL_DIR))?.sync_all()?;
-                    let file = SuspendedFile { is_standalone: is_standalone(node), series };
-                    durable::replace(
-                        &dir,
-                        &file_name(number),
-                        &serde_json::to_vec(&file)?,
-                        durable::SECRET,
-                    )
-                },
-            );
-        if let Err(error) = saved {
+        let series = closed.clone().and(suspended).map_err(|it| io::Error::other(it.to_string()));
+        if let Err(error) = series.and_then(|it| suspended::save(node, &name, number, &it)) {
             tracing::warn!(shard = number, %error, "cannot keep this shard's journal for its next start");
         }
     }
@@ -184,30 +164,5 @@ fn store_within(
 
 /// The names of the archives' series on this node's drives.
 fn series_of(node: &Node) -> BTreeSet<String> {
-    let entries = crate::snapshots::dirs_of(node).into_iter().flat_map(std::fs::read_dir).flatten();
-    let series = entries.flatten().filter_map(|entry| {
-        let name = entry.file_name().to_str()?.strip_prefix(BACKUP_PREFIX)?.to_owned();
-        name.starts_with(ARCHIVE_PREFIX).then_some(name)
-    });
-    series.collect()
-}
-
-/// The directory of a series on the drive of a shard.
-fn directory(node: &Node, name: &str, shard: u32) -> PathBuf {
-    node.drive_of(shard as usize).dir().join(SNAPSHOT_DIR).join(format!("{BACKUP_PREFIX}{name}"))
-}
-
-/// `None` after a crash, or if the file is damaged: the archive then counts the node as missing.
-fn read(node: &Node, dir: &Path, shard: u32) -> Option<Suspended> {
-    let bytes = std::fs::read(dir.join(file_name(shard))).ok()?;
-    let file: SuspendedFile = serde_json::from_slice(&bytes).ok()?;
-    (file.is_standalone == is_standalone(node)).then_some(file.series)
-}
-
-fn file_name(shard: u32) -> String {
-    format!("SUSPENDED-{shard}")
-}
-
-fn is_standalone(node: &Node) -> bool {
-    node.identity().is_some_and(|identity| identity.is_standalone)
+    crate::snapshots::dirs_of(node).iter().flat_map(|dir| series_in(dir, BACKUP_PREFIX)).collect()
 }

@@ -32,7 +32,7 @@ struct ShardFiles {
 
 /// Whether this node can take part with only some of its shards.
 pub(super) fn may_be_partial(node: &Node) -> bool {
-    node.drives().len() > 1
+    node.drive_statuses().len() > 1
         && node.tolerates_failed_drives()
         && node.schema().level() >= Offer::PARTIAL_LEVEL
 }

@@ -13,6 +13,7 @@ use annulus_engine::driver::{RingDisk, ShardRuntime};
 use annulus_engine::runtime::{Class, Runtime as _};
 use annulus_engine::shard::Shard;
 use annulus_node::commands::{JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
+use annulus_node::health::Fault;
 use annulus_node::metadata::namespaces::Schema;
 use futures_channel::oneshot;
 use futures_util::FutureExt as _;
@@ -20,15 +21,15 @@ use futures_util::future::{join, join_all};
 use serde_json::json;
 
 use crate::backup::collection::{Collection, may_be_partial};
+use crate::backup::linked::SnapshotPaths;
 use crate::backup::outdated;
-use crate::backup::snapshots::{directory_of, renew};
+use crate::backup::snapshots::{directory_of, remove, renew};
 use crate::node::drives::Drive;
 use crate::node::requests::{
     EndedJournals, RecorderRequest, Reply, on_a_thread, on_all_recorders, on_shards,
 };
 use crate::node::{FilesStep, Node, ShardRequest};
 use crate::service_error::ServiceError;
-use crate::snapshots::remove_tree;
 use crate::stalls::unless_stalled;
 
 impl RecorderRequest {
@@ -160,7 +161,7 @@ async fn create_snapshot(node: &Node, drives: &[&Drive], dir: &Path) -> Result<(
     let had_journals = has_journals().await?;
     let created = join_all(drives.iter().map(|drive| snapshot_drive(node, drive, dir))).await;
     if had_journals && !has_journals().await? {
-        crate::snapshots::remove(node, dir).await?;
+        remove(node, dir).await?;
         return Err(ServiceError::BackupCancelled);
     }
     created.into_iter().collect()
@@ -168,15 +169,23 @@ async fn create_snapshot(node: &Node, drives: &[&Drive], dir: &Path) -> Result<(
 
 /// A drive that is too full keeps no snapshot, so that its shards count as missing.
 async fn snapshot_drive(node: &Node, drive: &Drive, dir: &Path) -> Result<(), ServiceError> {
-    let shards = || drive.shards.iter().map(|it| *it as usize);
+    // The replacement for a shard of a failed drive is empty.
+    let is_lost = |shard: &usize| {
+        node.health()[*shard].faults().contains(Fault::DiskFailed) && may_be_partial(node)
+    };
+    let shards = || drive.shards.iter().map(|it| *it as usize).filter(|it| !is_lost(it));
+    let paths = Vec::from_iter(shards().map(|shard| SnapshotPaths::new(node, dir, shard)));
+    let paths = on_a_thread(move || {
+        Ok(paths.iter().try_for_each(SnapshotPaths::prepare).map(|()| paths)?)
+    })
+    .await?;
     let request =
         |shard, reply| ShardRequest::Files(FilesStep::Make, node.shard_dir_in(dir, shard), reply);
     let Err(error) = on_shards(node, shards(), request).await else { return Ok(()) };
     if !may_be_partial(node) || !node.is_full(drive) {
         return Err(error);
     }
-    let parts = Vec::from_iter(shards().map(|shard| node.shard_dir_in(dir, shard)));
-    on_a_thread(move || Ok(parts.iter().try_for_each(|part| remove_tree(part))?)).await
+    on_a_thread(move || Ok(paths.iter().try_for_each(SnapshotPaths::remove)?)).await
 }
 
 async fn rotate(

@@ -16,6 +16,7 @@ use annulus_net::client::block_on;
 use annulus_node::commands::JOURNAL_DIR;
 use annulus_node::metadata::namespaces::FILE_NAME;
 
+use crate::backup::archive::is_configured;
 use crate::backup::files::release;
 use crate::layout::{BACKUP_PREFIX, SNAPSHOT_DIR};
 use crate::node::requests::request_files;
@@ -65,7 +66,10 @@ fn check(node: &Node, before: &Renewals, now: Instant) -> Renewals {
             continue;
         }
         let unchanged = before.get(&file_name).filter(|(known, _)| *known == modified);
-        let since = unchanged.map_or(now, |(_, since)| *since);
+        // While the target fails or hangs, the archive can be without a node that renews its journals.
+        let is_needed =
+            is_configured(node) && name.is_some_and(|it| node.backups().progress.is_current(it));
+        let since = unchanged.filter(|_| !is_needed).map_or(now, |(_, since)| *since);
         let lease =
             if is_orphan || dir.join(JOURNAL_DIR).exists() { LEASE } else { OLD_SNAPSHOT_LEASE };
         if now - since > lease {

@@ -2,6 +2,7 @@
 //!
 //! Invariant: the node keeps serving whatever is wrong with the target, the key file or the credentials. The error is
 //! logged, appears in `status` and the metrics until it is resolved, and the work is retried.
+//! Another node takes over meanwhile, even if this thread hangs.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -23,6 +24,7 @@ use annulus_backup::session::{Session, keep_leases};
 use annulus_backup::target::{Key, Target};
 use annulus_backup::uploader::{UploadWorker, Uploader};
 use annulus_backup::{BackupError, Connector, lower_thread_priority};
+use annulus_engine::driver::host_clocks;
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::client::{Access, ClientOptions};
 use annulus_node::metadata::authority::Authority;
@@ -31,16 +33,22 @@ use annulus_node::units::Size;
 use annulus_tuning::terminal::secret_file_name;
 use futures_util::future::{join, select};
 
+use crate::backup::attempts::{Attempts, Suspect};
 use crate::error::NodeError;
 use crate::node::{Node, State};
 use annulus_config::Backups;
 
 /// Timeout of a read of a file's part, which may wait for the disk.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// The threads of backups have a low priority, and can wait for seconds on a busy host.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after the first failed backup, whose cause is often brief. It doubles with each further failure.
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(5);
 const RECOVERY_POLL: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// After a hang of this length, the nodes may release the snapshots of the backup that hangs.
+const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) const THREAD_NAME: &str = "annulus-backup";
 
 /// Lets the node take part in restores, and returns the memory that they share with backups. Call it before the shards
@@ -56,7 +64,10 @@ pub(crate) fn prepare(node: &Arc<Node>) -> Option<Arc<Memory>> {
 /// Starts the thread, if backups are configured.
 pub(crate) fn start(node: &Arc<Node>, memory: Arc<Memory>) -> Option<JoinHandle<()>> {
     let backups = node.config().backup.clone()?;
-    node.update_backups(|health| health.archived = backups.archive.then(monotonic_now));
+    node.update_backups(|health| {
+        health.archived = backups.archive.then(monotonic_now);
+        health.responded = Some(monotonic_now());
+    });
     let (uploader, worker) = Uploader::with_worker();
     node.uploader.get_or_init(|| uploader);
     let own = Arc::clone(node);
@@ -116,6 +127,8 @@ struct Scheduler<'a> {
     session: Rc<Session>,
     unbroken_from: Option<UnbrokenFrom>,
     retry_pause: Cell<Duration>,
+    backup_attempts: Attempts,
+    archive_attempts: Attempts,
 }
 
 impl<'a> Scheduler<'a> {
@@ -130,6 +143,8 @@ impl<'a> Scheduler<'a> {
             session: Rc::new(session.with_memory(memory)),
             unbroken_from: backups.archive.then(Rc::default),
             retry_pause: Cell::new(RETRY_PAUSE_MIN),
+            backup_attempts: Attempts::default(),
+            archive_attempts: Attempts::default(),
         }
     }
 
@@ -144,8 +159,10 @@ impl<'a> Scheduler<'a> {
                 let was_complete = self.is_cluster_complete();
                 let pause = self.back_up().await.min(CHECK_INTERVAL);
                 let waiting = wait(session, self.unbroken_from.as_ref(), pause);
-                match !was_complete && self.node.backups().backup_error.is_some() {
-                    true => _ = select(pin!(waiting), pin!(self.await_recovery())).await,
+                match self.node.backups().backup_error.is_some() {
+                    true => {
+                        _ = select(pin!(waiting), pin!(self.await_recovery(was_complete))).await
+                    }
                     false => waiting.await,
                 }
             }
@@ -166,16 +183,65 @@ impl<'a> Scheduler<'a> {
         let open = || Target::open(&self.backups.target, key(self.backups)?, false);
         let work = join(work, worker.run(&self.session, open));
         // The archive's journals stay open when this node stops: the next node continues them.
-        select(pin!(work), pin!(keep_leases(|| connector(self.node, &self.session).ok()))).await;
+        let is_abandoned = || self.node.backups().hang().is_some_and(|it| it > HANG_TIMEOUT);
+        let leases =
+            keep_leases(|| connector(self.node, &self.session).ok().filter(|_| !is_abandoned()));
+        select(pin!(work), pin!(join(leases, self.watch_target()))).await;
+    }
+
+    /// Probes the target while it is in doubt. A probe has no timeout, so a mount that hangs blocks only one thread.
+    async fn watch_target(&self) {
+        let mut error = None;
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            let (now, was_unusable) = (monotonic_now(), error.is_some());
+            if self.backup_attempts.take_doubt(now)
+                | self.archive_attempts.take_doubt(now)
+                | was_unusable
+            {
+                error = async { self.plan()?.probe().await }.await.err().map(|it| it.to_string());
+            }
+            if let Some(error) = error.as_ref().filter(|_| !was_unusable) {
+                tracing::warn!(
+                    error,
+                    "this node cannot make backups; another node takes over if it can"
+                );
+            }
+            self.node.update_backups(|health| {
+                (health.probe_error, health.responded) = (error.clone(), Some(monotonic_now()));
+            });
+        }
+    }
+
+    /// `is_excused`: another node would probably have failed too.
+    fn note_failure(&self, attempts: &Attempts, is_excused: bool) {
+        let suspect = if is_excused || !self.is_cluster_complete() {
+            Suspect::Cluster
+        } else {
+            Suspect::ThisNode
+        };
+        if self.node.backups().probe_error.is_some() {
+            // The node is not chosen anyway. Its key file or credentials file may be fixed before the next probe.
+            self.target.take();
+            attempts.end();
+        } else if attempts.fail(monotonic_now(), suspect) {
+            self.node.update_backups(|health| health.yielded_us = Some(host_clocks().wall.0));
+        }
     }
 
     fn is_cluster_complete(&self) -> bool {
         self.node.monitor().are_all_complete(self.node)
     }
 
-    /// Waits until every node is back and has its data. A backup that has failed is then worth repeating at once.
-    async fn await_recovery(&self) {
-        while !self.is_cluster_complete() {
+    /// Waits until every node is back with its data, or the target is usable again. A backup that has failed is then
+    /// worth repeating at once.
+    async fn await_recovery(&self, was_complete: bool) {
+        let mut was_unusable = false;
+        while was_complete || !self.is_cluster_complete() {
+            let is_unusable = self.node.backups().probe_error.is_some();
+            if std::mem::replace(&mut was_unusable, is_unusable) && !is_unusable {
+                break;
+            }
             tokio::time::sleep(RECOVERY_POLL).await;
         }
         self.retry_pause.set(RETRY_PAUSE_MIN);
@@ -205,11 +271,24 @@ impl<'a> Scheduler<'a> {
 
     /// Makes a backup if one is due. Returns when to check again.
     async fn back_up(&self) -> Duration {
-        let due =
-            async { self.plan()?.back_up_if_due(&mut |event| self.record(event)).await }.await;
-        self.node.update_backups(|health| {
-            health.backup_error = due.as_ref().err().map(BackupError::to_string)
-        });
+        let (attempts, was_complete, mut is_deferred) =
+            (&self.backup_attempts, self.is_cluster_complete(), false);
+        attempts.begin(monotonic_now());
+        let mut report = |event| {
+            is_deferred |= matches!(event, Event::Deferred);
+            self.record(event);
+        };
+        let due = async { self.plan()?.back_up_if_due(&mut report).await }.await;
+        if let Err(error) = &due {
+            self.note_failure(attempts, self.session.take_lock_failure() || !was_complete);
+            self.node.update_backups(|health| health.backup_error = Some(error.to_string()));
+        } else {
+            attempts.end();
+            if !(is_deferred && attempts.has_yielded.get()) {
+                attempts.has_yielded.set(false);
+                self.node.update_backups(|health| health.backup_error = None);
+            }
+        }
         let pause = self.retry_pause.replace(RETRY_PAUSE_MIN);
         due.unwrap_or_else(|error| {
             tracing::warn!(trouble = %error, "backup failed; retrying");
@@ -261,14 +340,23 @@ impl<'a> Scheduler<'a> {
         if self.session.is_stopped() {
             return;
         }
-        let began = monotonic_now();
-        match async { self.plan()?.archive().await }.await {
+        let (attempts, was_complete, began) =
+            (&self.archive_attempts, self.is_cluster_complete(), monotonic_now());
+        attempts.begin(began);
+        let stepped = async { self.plan()?.archive().await }.await;
+        let is_continued =
+            self.node.backups().progress.stored_at.is_some_and(|it| it.elapsed() < 2 * INTERVAL);
+        match stepped {
+            Ok(Archiver::Other) if attempts.has_yielded.get() && !is_continued => attempts.end(),
             Ok(archiver) => self.node.update_backups(|health| {
+                attempts.end();
+                attempts.has_yielded.set(false);
                 health.archived = (archiver == Archiver::ThisProcess).then_some(began);
                 health.archive_error = None;
             }),
             Err(error) => {
                 tracing::warn!(trouble = %error, "the archive is missing the final writes");
+                self.note_failure(attempts, !was_complete);
                 self.node.update_backups(|health| {
                     health.archived.get_or_insert(began);
                     health.archive_error =
@@ -296,6 +384,7 @@ pub(crate) fn connector(node: &Node, session: &Rc<Session>) -> Result<Connector,
     }
     let options = ClientOptions {
         timeout: TIMEOUT,
+        connect_timeout: CONNECT_TIMEOUT,
         name: "annulus-backup".to_owned(),
         ..ClientOptions::new([node.client_address()])
     };

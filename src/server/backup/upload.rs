@@ -2,6 +2,7 @@
 //!
 //! Invariant: only a table of a backup's snapshot is read, and only that table's own object is written.
 
+use annulus_backup::BackupError;
 use annulus_backup::uploader::is_table_of;
 use annulus_node::commands::{UploadRequest, UploadStep};
 use serde_json::json;
@@ -20,6 +21,10 @@ pub(crate) async fn execute(
     node.config().backup.as_ref().ok_or(ServiceError::NoBackupTarget)?;
     let uploader = node.uploader.get().ok_or(ServiceError::Starting)?;
     let reply = match &request.step {
+        // Each attempt would block another thread.
+        UploadStep::Prove { .. } if node.backups().hang().is_some() => {
+            Err(BackupError::Failed("the node's target does not respond".to_owned()))
+        }
         UploadStep::Prove { lock, token } => {
             uploader.prove(&request.name, *lock, *token).await.map(|()| json!({}))
         }

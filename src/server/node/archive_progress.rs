@@ -31,6 +31,7 @@ pub(crate) struct ArchiveProgress {
     pub(crate) lost_holder_until_us: Option<u64>,
     /// The series and the number of the last step that was stored, with or without this node.
     pub(crate) stored: Option<(String, u64)>,
+    pub(crate) stored_at: Option<Instant>,
 }
 
 impl ArchiveProgress {
@@ -49,7 +50,13 @@ impl ArchiveProgress {
 
     pub(crate) fn note_stored(&mut self, series: &str, sequence: u64) {
         self.stored = Some((series.to_owned(), sequence));
+        self.stored_at = Some(annulus_backup::cluster::monotonic_now());
         self.is_awaited &= self.collected != self.stored;
+    }
+
+    /// Whether the archive would continue with this series.
+    pub(crate) fn is_current(&self, series: &str) -> bool {
+        self.stored.as_ref().map_or(self.resumed.contains(series), |(stored, _)| stored == series)
     }
 
     /// Whether stopping another node now could leave a gap. `serving` is the time since this node's start. A

@@ -4,7 +4,7 @@
 
 use std::sync::atomic::{AtomicI32, AtomicU8, AtomicU64, Ordering};
 use std::sync::{PoisonError, RwLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use annulus_backup::target::without_password;
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
@@ -22,6 +22,9 @@ use crate::tls::certificates;
 /// What a full disk means.
 const FULL: &str =
     "new data is refused, but reads and deletes still work; free space or add a node";
+
+/// The backup thread counts as hanging after this time without a sign of progress.
+const HANG_MIN: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(super) struct Gauges {
@@ -47,6 +50,26 @@ pub(crate) struct BackupHealth {
     pub(crate) progress: ArchiveProgress,
     /// When a program that is too old last tried to make a backup, and what it cannot store.
     pub(crate) outdated: Option<(Instant, String)>,
+    /// Why the last probe of the target has failed.
+    pub(crate) probe_error: Option<String>,
+    /// When the backup thread last finished a probe, or found none necessary.
+    pub(crate) responded: Option<Instant>,
+    /// See [`BackupDetails::yielded_us`].
+    pub(crate) yielded_us: Option<u64>,
+}
+
+impl BackupHealth {
+    /// For how long the backup thread or its probe has been hanging.
+    pub(crate) fn hang(&self) -> Option<Duration> {
+        self.responded.map(|it| it.elapsed()).filter(|it| *it > HANG_MIN)
+    }
+
+    /// Why this node cannot use its target.
+    pub(crate) fn unusable(&self) -> Option<String> {
+        let hang =
+            "the backup target does not respond; check its mount, or the network to the bucket";
+        self.hang().map(|_| hang.to_owned()).or_else(|| self.probe_error.clone())
+    }
 }
 
 impl Node {
@@ -82,8 +105,10 @@ impl Node {
     /// The most serious of the current errors of backups.
     pub(super) fn backup_error(&self) -> Option<String> {
         let health = self.backups();
+        let unusable = health.unusable();
         health
             .backup_error
+            .or(unusable)
             .or(health.archive_error)
             .or(health.target_error)
             .or(health.retention_error)
@@ -96,13 +121,22 @@ impl Node {
         details.has_archive = self.config.backup.as_ref().is_some_and(|it| it.archive);
         details.awaits_archive = self.monitor().awaits_archive(self);
         details.has_users = self.settings.backup_users();
-        details.newest_us = self.backups().begun_unix_us.checked_sub(EPOCH_UNIX_MICROS);
+        let health = self.backups();
+        details.newest_us = health.begun_unix_us.checked_sub(EPOCH_UNIX_MICROS);
+        details.age_seconds = details.newest_us.and(self.backup_age());
+        details.every_seconds = self.live_config().backup.as_ref().map(|it| it.every.as_secs());
+        details.archive_age_seconds = health.progress.stored_at.map(|it| it.elapsed().as_secs());
+        (details.is_unusable, details.yielded_us) =
+            (health.unusable().is_some(), health.yielded_us);
         details
     }
 
     /// Seconds of writes that the archive lacks, if this node is the archiver.
     pub(super) fn archive_lag(&self) -> Option<u64> {
-        self.backups().archived.map(|began| began.elapsed().as_secs())
+        let health = self.backups();
+        // A node that cannot use its target does not find out that another node has taken over.
+        let by_other = health.unusable().and(health.progress.stored_at);
+        Some(by_other.into_iter().fold(health.archived?, Instant::max).elapsed().as_secs())
     }
 
     /// The node's load, in thousandths of its capacity.

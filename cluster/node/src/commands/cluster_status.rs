@@ -114,6 +114,21 @@ pub struct BackupDetails {
     /// When the cluster's newest complete backup was begun, in microseconds since 2024; absent if none was found.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest_us: Option<u64>,
+    /// The age of that backup by the node's clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub age_seconds: Option<u64>,
+    /// Its `backup-every`. Earlier releases report neither this nor the following fields.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub every_seconds: Option<u64>,
+    /// The time since any process has stored a step of the archive; absent if none has since the node started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive_age_seconds: Option<u64>,
+    /// The node cannot use its target; absent otherwise.
+    #[serde(default, rename = "unusable", skip_serializing_if = "std::ops::Not::not")]
+    pub is_unusable: bool,
+    /// When the node last left the backups to others after repeated failures, in microseconds since 2024.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub yielded_us: Option<u64>,
 }
 
 /// A node's reply to another node that collects the status: [`MemberStatus`] with the details.

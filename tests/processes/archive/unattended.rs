@@ -1,0 +1,130 @@
+//! Backups and the archive while one node loses the target, and after shards were moved or linked.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use super::*;
+use crate::support::volume::Volume;
+
+/// Waits until the archive has stored a step that began after this call.
+fn await_archive(node: &Server) {
+    let step = || node.status()["nodes"][0]["archived"][1].as_u64();
+    eventually("a step is stored", LONG, || step().is_some());
+    let first = step().unwrap();
+    eventually("the archive continues", LONG, || step() > Some(first + 1));
+}
+
+/// Node 1 reaches the target through a link, which then leads to what `damage` creates.
+fn hand_over(damage: fn(&Path), error: &str) {
+    let dir = scratch();
+    let [target, link, broken, next] =
+        ["target", "link", "broken", "next"].map(|it| dir.path().join(it));
+    let mount = |to: &Path| symlink(to, &next).and_then(|()| fs::rename(&next, &link)).unwrap();
+    fs::create_dir(&target).unwrap();
+    mount(&target);
+    let setup = |name, target| {
+        archiving(setup(dir.path(), name), target).with("shards", "1").with("backup-every", "15s")
+    };
+    let first = setup("1", &link).start();
+    let second = setup("2", &target).with("join", &first.client.to_string()).start();
+    schedule::release_slot();
+    let check = || second.cli(&["status", "--check", "backups"]);
+    eventually("both nodes see a backup", LONG, || {
+        second.is_settled(2)
+            && check().code == 0
+            && second.status()["nodes"][1]["backup"]["newest_us"].is_u64()
+    });
+    let series = || second.status()["nodes"][0]["archived"][0].clone();
+    let before = series();
+    damage(&broken);
+    mount(&broken);
+    eventually("the check fails", LONG, || check().stderr.contains(error));
+    let backups = documents(&target, "backups").len();
+    await_archive(&second);
+    eventually("node 2 makes a backup", LONG, || documents(&target, "backups").len() > backups);
+    assert_eq!(series(), before);
+    assert!(check().expect_code(1).stderr.contains("backups fail on node 1"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn node_that_loses_the_target_hands_over() {
+    hand_over(|path| fs::create_dir(path).unwrap(), "disappeared");
+}
+
+#[test]
+#[ignore = "slow"]
+fn node_whose_target_hangs_hands_over() {
+    let damage = |path: &Path| {
+        fs::create_dir(path).unwrap();
+        // Opening a pipe without a writer blocks like a dead network mount.
+        let _ =
+            run_with_input(Path::new("mkfifo"), [path.join("ANNULUS-CLUSTER")], b"").expect_code(0);
+    };
+    hand_over(damage, "does not respond");
+}
+
+#[test]
+fn moved_shard_keeps_its_journal() {
+    let dir = scratch();
+    let [target, away, a, b, c] = ["target", "away", "a", "b", "c"].map(|it| dir.path().join(it));
+    let mut node = archiving(setup(dir.path(), "a"), &target).start();
+    node.await_log("a backup was made");
+    let mut keys = Vec::new();
+    for (from, to) in [(&a, &b), (&b, &c)] {
+        for _ in 0..10 {
+            keys.push(format!("k{:02}", keys.len()));
+            node.namespace().put(keys.last().unwrap().as_bytes(), b"v").unwrap();
+        }
+        // Only the node's drives have the last writes.
+        fs::rename(&target, &away).unwrap();
+        let stopped = node.terminate().0;
+        // A step that was under way may have created it again.
+        let _ = fs::remove_dir_all(&target);
+        fs::rename(&away, &target).unwrap();
+        fs::create_dir(to).unwrap();
+        fs::rename(from.join("shard-001"), to.join("shard-001")).unwrap();
+        // The first stop resembles that of an earlier release. After the second, the old drive is removed.
+        fs::remove_dir_all(if *from == a { to.join("shard-001/suspended") } else { b.clone() })
+            .unwrap();
+        node = stopped.with("data-dir", &format!("{},{}", text(&a), text(to))).start();
+        eventually("a step is stored", LONG, || node.status()["nodes"][0]["archived"].is_array());
+    }
+    assert_eq!(restored(&node, &target, "latest", "copy"), keys);
+    assert_eq!(documents(&target, "backups").len(), 1, "a gap would cause another backup");
+    assert!(!c.join("shard-001/suspended").exists());
+    let refusal = node.cli(&["backup", text(&c.join("inside"))]).expect_code(2).stderr;
+    assert!(refusal.contains("inside the data directory"), "{refusal}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn directories_that_are_linked_to_another_file_system_are_backed_up() {
+    let dir = scratch();
+    let [target, other, data] = ["target", "other", "a"].map(|it| dir.path().join(it));
+    let _volume = Volume::mount(&other);
+    let stopped = setup(dir.path(), "a").start().terminate().0;
+    for (path, name) in [("shard-000/table", "table"), ("shard-001", "shard")] {
+        let (from, to) = (data.join(path), other.join(name));
+        let _ = run_with_input(Path::new("mv"), [&from, &to], b"").expect_code(0);
+        symlink(to, from).unwrap();
+    }
+    let (node, keys) = (stopped.start(), Vec::from_iter((10..30).map(|it| format!("k{it}"))));
+    keys.iter().for_each(|key| _ = node.namespace().put(key.as_bytes(), b"v").unwrap());
+    let _ = node.cli(&["backup", text(&target)]).expect_code(0);
+    assert_eq!(restored(&node, &target, "latest", "copy"), keys);
+    for tables in ["table", "shard/table"] {
+        assert!(fs::read_dir(other.join(tables)).unwrap().all(|it| !it.unwrap().path().is_dir()));
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn backup_reports_why_it_retries() {
+    let dir = scratch();
+    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
+    fs::write(dir.path().join("a/snapshots"), "").unwrap();
+    schedule::release_slot();
+    let printed = node.cli(&["backup", text(&target)]).expect_code(4).stderr;
+    assert!(printed.contains("after attempt 1 of 10: node 1"), "{printed}");
+}

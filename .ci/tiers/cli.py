@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from . import changes, runner, sources
-from .release import Progress, long_steps
+from .release import SOAK_S, Progress, long_steps, soak_step
 from .runner import Outcome, Result, RunError, Step
 from .steps import BUILD, QUICK, STEPS, VM
 
@@ -70,7 +70,8 @@ def parse() -> argparse.Namespace:
     changed.add_argument("base", nargs="?", help="the commit to compare with [default: origin/main, or else main]")
     only = tiers.add_parser("only", help="the named steps of the full run, or the VM")
     only.add_argument("names", nargs="+", metavar="STEP", choices=[step.name for step in (*STEPS, VM)])
-    tiers.add_parser("release", help="all checks, a VM, the whole availability table, new seeds and fuzzing; resumes")
+    release = tiers.add_parser("release", help="all checks, a VM, a soak test, new seeds and fuzzing; resumes")
+    release.add_argument("--soak", type=int, default=SOAK_S, metavar="SECONDS", help=f"[default: {SOAK_S}]")
     for command in parser, *tiers.choices.values():
         command.add_argument("--list", action="store_true", default=argparse.SUPPRESS, help="only print the steps")
     return parser.parse_args(namespace=argparse.Namespace(list=False))
@@ -83,6 +84,7 @@ def steps_of(arguments: argparse.Namespace) -> list[Step]:
     elif arguments.tier == "release":
         # That step only warns. The batches of seeds replace it.
         steps = [step for step in STEPS if step.name != "new-seeds"]
+        steps.append(soak_step(arguments.soak))
     elif arguments.tier == "changed":
         base = arguments.base or changes.default_base()
         paths = changes.changed_paths(base)

@@ -18,6 +18,7 @@ NEW_SEEDS = 1000
 # An interruption loses at most one step.
 SEEDS_PER_STEP = 100
 FUZZ_S = 600
+SOAK_S = 1800
 
 
 class Progress:
@@ -55,6 +56,12 @@ class Progress:
             file.flush()
             os.fsync(file)
         temporary.replace(self.path)
+
+
+def soak_step(seconds: int) -> Step:
+    """The name contains the duration, so that a short run does not count for a long one."""
+    command = f'SOAK_SECONDS={seconds} tests/clients/run.sh "$built/annulus" soak'
+    return Step(f"soak-{seconds}", Lane.MAIN, command, timeout_s=seconds + 3600)
 
 
 def long_steps(scenarios: str, first_seed: int) -> list[Step]:

@@ -67,11 +67,14 @@ class Contest:
                 env={**inherited, **variables}, start_new_session=True))
             return self.processes[-1]
 
+    def node_options(self, node: int) -> list[str]:
+        return ["--data-dir", f"{self.home}/{node}", "--shards", "1", "--memory", "256MiB", "--admin-listen", "off"]
+
     def start_node(self, node: int) -> None:
         process = self.nodes[node] = self.spawn(
-            [self.program, "serve", "--data-dir", f"{self.home}/{node}", "--shards", "1", "--memory", "256MiB",
+            [self.program, "serve", *self.node_options(node),
              "--spin", "0s", "--segment-size", "4MiB", "--partition-bits", "8", "--listen", self.addresses[node],
-             "--peer-listen", f"{self.hosts[node]}:9302", "--admin-listen", "off",
+             "--peer-listen", f"{self.hosts[node]}:9302",
              *(["--join", self.addresses[0]] if node else [])], f"node-{node}")
         assert process.stdout and "ready" in process.stdout.readline(), f"node {node} did not start"
 

@@ -5,7 +5,7 @@ usage() {
     cat >&2 <<'USAGE'
 usage: tests/clients/run.sh PROGRAM [SUITE...]
 
-PROGRAM is the `annulus` of `cargo test --workspace --no-run`. All suites run by default.
+PROGRAM is the `annulus` of `cargo test --workspace --no-run`. All suites but the last run by default.
 
   python   the wheel, its tests, the conformance kit, and a comparison of items with SQLite
   go       the Go driver's lints and tests, and the conformance kit
@@ -15,6 +15,7 @@ PROGRAM is the `annulus` of `cargo test --workspace --no-run`. All suites run by
   redis    Redis clients and tools, and a comparison with Redis
   bucket   backups in an S3 bucket
   pages    the Python and JavaScript examples of the manual
+  soak     all four drivers, backups and repeated faults for SOAK_SECONDS (default 1800)
 USAGE
     exit 2
 }
@@ -108,14 +109,24 @@ suite_rust() {
     echo "ok the first example of rust.md"
 }
 
-suite_faults() {
+# Sets `drivers` to the command lines of the four test programs.
+use_drivers() {
     use_wheel "$root/.ci/requirements.txt"
     need_go
     for language in go java; do
         [ -x "$work/drivers/driver-$language" ] || check_driver "$language" --build
     done
+    drivers=("$built/examples/driver" "python $root/net/python/tests/driver.py" "$work"/drivers/driver-{go,java})
+}
+
+suite_soak() {
+    use_drivers
+    python -B "$here/soak.py" "${SOAK_SECONDS:-1800}" "$annulus" "${drivers[@]}"
+}
+
+suite_faults() {
+    use_drivers
     "$here/broken_drivers.py" "$annulus"
-    local drivers=("$built/examples/driver" "python $root/net/python/tests/driver.py" "$work"/drivers/driver-{go,java})
     timeout --kill-after=10 900 "$built/driver_faults" --seed 1 --history history "$annulus" "${drivers[@]}"
     "$root/tests/porcupine/check.sh" history
     timeout --kill-after=10 900 "$here/lock_contest.py" "$annulus" "${drivers[@]}"

@@ -15,8 +15,8 @@ use crate::frontend::redis::database::databases;
 use crate::frontend::redis::info::{RedisTotals, Statistics};
 use crate::frontend::redis::script::cache::{RedisScripts, ShardScripts};
 use crate::frontend::redis::session::RedisSession;
-use crate::metadata::map_readers::RedisMapReaders;
 use crate::frontend::{Verdict, Wires};
+use crate::metadata::map_readers::RedisMapReaders;
 use crate::metadata::namespaces::Mode;
 
 impl<D: Disk, R: Runtime> ShardServer<D, R> {

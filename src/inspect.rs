@@ -5,6 +5,7 @@
 //! `--verify` checks every checksum that a server would rely on; the torn tail of a log and the obsolete
 //! parts of a table are not damage.
 
+mod drives;
 pub mod files;
 mod log;
 mod report;
@@ -16,6 +17,7 @@ use std::path::{Path, PathBuf};
 
 use annulus_cluster::NodeId;
 use annulus_cluster::consensus::Ballot;
+use annulus_config::data_dirs;
 use annulus_engine::disk::{Disk, File, OpenMode};
 use annulus_engine::error::Error;
 use annulus_engine::identity::{self, Identity};
@@ -51,16 +53,18 @@ pub enum Failure {
     Output(#[from] io::Error),
 }
 
-/// Inspects a file or directory and writes the findings to `out`. Returns whether no damage was found.
+/// Inspects a file, a directory or a list of drives as in `data-dir`, and writes the findings to `out`.
+/// Returns whether no damage was found.
 ///
 /// # Errors
 /// [`Failure`]; damage is a result, not an error.
 pub fn run(path: &Path, options: Options, out: &mut impl Write) -> Result<bool, Failure> {
-    let meta = std::fs::metadata(path)
-        .map_err(|error| Failure::Usage(format!("cannot read {}: {error}", path.display())))?;
-    let records = options.records || (meta.is_file() && !options.verify);
+    let dirs = if path.exists() { vec![path.to_owned()] } else { data_dirs::split(path) };
+    let unreadable = |error| Failure::Usage(format!("cannot read {}: {error}", path.display()));
+    let is_file = dirs.len() == 1 && !path.metadata().map_err(unreadable)?.is_dir();
+    let records = options.records || (is_file && !options.verify);
     let mut report = Report::new(out, Options { records, ..options });
-    let done = if meta.is_dir() { directory(path, &mut report) } else { file(path, &mut report) };
+    let done = if is_file { file(path, &mut report) } else { drives::inspect(&dirs, &mut report) };
     match done.and_then(|()| report.finish().map_err(Failure::Output)) {
         // The reader has closed the pipe (`| head`).
         Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
@@ -187,11 +191,18 @@ fn directory<W: Write>(dir: &Path, report: &mut Report<'_, W>) -> Result<(), Fai
         return Err(Failure::Usage(what));
     }
     for name in known {
-        file(&dir.join(name), report)?;
+        let path = dir.join(name);
+        match name == acceptor::FILE_NAME && node_of(&path).is_err() {
+            true => report
+                .note(&path, "not checked: this directory has no shard that identifies the node")?,
+            false => file(&path, report)?,
+        }
     }
     for shard in shards {
         if shard.join(identity::FILE_NAME).exists() {
             shard::inspect(&shard, report)?;
+        } else if let Err(error) = shard.metadata() {
+            report.damage(&Error::io("open", &shard, error))?;
         } else {
             let path = shard.join(identity::FILE_NAME);
             report.damage(&Error::corrupt(path, 0, "the shard's directory has no IDENTITY"))?;
@@ -209,12 +220,12 @@ fn directory<W: Write>(dir: &Path, report: &mut Report<'_, W>) -> Result<(), Fai
     Ok(())
 }
 
-/// Subdirectories with this prefix, sorted.
+/// Subdirectories with this prefix, sorted. Links to directories count, and so do broken links.
 fn subdirectories(dir: &Path, prefix: &str) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
     let mut found: Vec<PathBuf> = entries
         .flatten()
-        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+        .filter(|entry| entry.path().metadata().map_or(true, |it| it.is_dir()))
         .filter(|entry| entry.file_name().to_str().is_some_and(|name| name.starts_with(prefix)))
         .map(|entry| entry.path())
         .collect();

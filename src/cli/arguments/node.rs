@@ -114,7 +114,7 @@ pub(crate) struct DoctorArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct InspectArguments {
-    /// A data directory, or a file or subdirectory in it.
+    /// A data directory, a file or subdirectory in it, or a list of drives as in `data-dir`.
     pub(crate) path: PathBuf,
     /// Verify every checksum. The exit code is 1 if damage is found.
     #[arg(long)]

@@ -86,6 +86,28 @@ tests:
       - expr: count without (alertname, alertstate) (ALERTS{alertname="AnnulusDiskFilling", alertstate="firing"})
         eval_time: 5m
         exp_samples: [{ labels: '{job="annulus", instance="a", severity="warning"}', value: 1 }]
+  - name: AnnulusDriveFilling
+    interval: 1m
+    input_series:
+      - { series: 'annulus_drive_free_bytes{job="annulus", instance="a", dir="/a"}', values: 9e11x90 }
+      - { series: 'annulus_drive_total_bytes{job="annulus", instance="a", dir="/a"}', values: 1e12x90 }
+      - { series: 'annulus_drive_free_bytes{job="annulus", instance="a", dir="/b"}', values: 1e11x90 }
+      - { series: 'annulus_drive_total_bytes{job="annulus", instance="a", dir="/b"}', values: 1e12x90 }
+      - { series: 'annulus_drive_free_bytes{job="annulus", instance="a", dir="/skipped"}', values: 0x90 }
+      - { series: 'annulus_drive_total_bytes{job="annulus", instance="a", dir="/skipped"}', values: 0x90 }
+    promql_expr_test:
+      - expr: count without (alertname, alertstate) (ALERTS{alertname="AnnulusDriveFilling", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{ labels: '{job="annulus", instance="a", dir="/b", severity="warning"}', value: 1 }]
+  - name: AnnulusDriveFailed
+    interval: 1m
+    input_series:
+      - { series: 'annulus_drive_failed{job="annulus", instance="a", dir="/a"}', values: 0x90 }
+      - { series: 'annulus_drive_failed{job="annulus", instance="a", dir="/b"}', values: 1x90 }
+    promql_expr_test:
+      - expr: count without (alertname, alertstate) (ALERTS{alertname="AnnulusDriveFailed", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{ labels: '{job="annulus", instance="a", dir="/b", severity="warning"}', value: 1 }]
   - name: AnnulusNodeDown
     interval: 1m
     input_series:

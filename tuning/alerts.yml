@@ -73,6 +73,23 @@ groups:
         annotations:
           summary: "A disk is over 85% full, or will be full within 6 hours"
           description: "Delete data, or add disk space or a node. See docs/operating/troubleshooting.md."
+      - alert: AnnulusDriveFilling
+        expr: >-
+          annulus_drive_free_bytes / annulus_drive_total_bytes < 0.15
+          or (annulus_drive_free_bytes / annulus_drive_total_bytes < 0.5
+          and predict_linear(annulus_drive_free_bytes[1h], 6 * 3600) < 0)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The drive {{ $labels.dir }} is over 85% full, or will be full within 6 hours"
+          description: "Free space on it, move a shard to another drive, or add a node. See docs/operating/deploy.md."
+      - alert: AnnulusDriveFailed
+        expr: annulus_drive_failed == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The drive {{ $labels.dir }} has failed or is not mounted"
+          description: "Mount it, replace it, or remove it from data-dir. See docs/operating/troubleshooting.md."
       - alert: AnnulusNodeDown
         expr: max by (job, member) (annulus_member_status) == 3 unless on (job, member) annulus_member_drained
         for: 1m

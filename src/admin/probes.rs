@@ -3,6 +3,7 @@
 //! Invariant: a probe needs no login and sends no request to another node. Over plain HTTP from another host, a
 //! secured node reveals only the result. It names namespaces and other nodes only to users who may observe.
 
+use annulus_node::health::Fault;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, Method, StatusCode, header};
@@ -56,7 +57,8 @@ fn without_details(status: StatusCode) -> Response {
     (status, [(header::CACHE_CONTROL, "no-store")], body).into_response()
 }
 
-/// Healthy: every shard replies, and the disk completes writes. Other nodes do not matter.
+/// Healthy: every shard replies, and a drive completes writes. Other nodes do not matter. A restart would not repair
+/// one of several drives, and would interrupt the others.
 async fn health(State(shared): State<Shared>) -> Result<Response, StatusCode> {
     let collected = shared.collected().await?;
     let poisoned: Vec<u32> = collected
@@ -66,8 +68,11 @@ async fn health(State(shared): State<Shared>) -> Result<Response, StatusCode> {
         .filter(|shard| shard.gauges.log_poisoned > 0)
         .map(|shard| shard.shard)
         .collect();
-    let faults = shared.source.health_report().map(|report| report.faults).unwrap_or_default();
-    let healthy = collected.missing == 0 && poisoned.is_empty() && faults.breakdown().is_none();
+    let (faults, drives) =
+        shared.source.health_report().map(|it| (it.faults, it.drives)).unwrap_or_default();
+    let can_write = drives.iter().any(|it| !it.has_failed)
+        || (poisoned.is_empty() && faults.breakdown().is_none());
+    let healthy = collected.missing == 0 && can_write && !faults.contains(Fault::ShardStalled);
     let document = json!({
         "healthy": healthy,
         "faults": faults,

@@ -29,7 +29,14 @@ const BRIEF_CONNECT_TIME: Duration = Duration::from_secs(1);
 /// Progress of partition moves as text; none if none moves.
 pub(super) fn progress_text(status: &ClusterStatus) -> Option<String> {
     let seconds_left = status.moves.seconds_left.filter(|_| !status.are_moves_paused());
-    moves_text(&MovesRow { seconds_left, ..status.moves })
+    let text = moves_text(&MovesRow { seconds_left, ..status.moves })?;
+    let blockers = status.details.iter().filter(|(_, it)| it.blocks_moves);
+    let blockers: Vec<String> = blockers.map(|(id, _)| format!("node {id}")).collect();
+    Some(if blockers.is_empty() {
+        text
+    } else {
+        format!("{text}, waiting for {}", blockers.join(", "))
+    })
 }
 
 fn moves_text(moves: &MovesRow) -> Option<String> {

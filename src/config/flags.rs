@@ -499,9 +499,8 @@ options! {
     /// raises N by one. With three replicas, use a higher value for more than 768 shards in the
     /// whole cluster [default: 15]
     partition_bits: u32, "ANNULUS_PARTITION_BITS", "N";
-    /// Automatically remove a node that the failure detector has marked as down for this long, as
-    /// `annulus replace` does; 0s disables this. Raise it if nodes often return after longer
-    /// outages [default: 30m]
+    /// Automatically replace a node or a drive that has been down or broken for this long; 0s disables
+    /// this. Raise it if nodes often return after longer outages [default: 30m]
     replace_after: Span, "ANNULUS_REPLACE_AFTER", "TIME";
     /// Program to run when the cluster needs more or fewer nodes. It receives the number of nodes
     /// and an address to contact in environment variables. Set the same program on all nodes; one

@@ -28,6 +28,7 @@ mod node;
 mod pause;
 mod pinning;
 mod preflight;
+mod restart;
 mod service_error;
 mod service_manager;
 mod services;
@@ -135,7 +136,8 @@ pub fn serve_from(config: Config, source: Source) -> Result<(), ServeError> {
 /// The same, for a process that exits when this returns. After `members.stop`, the peer port accepts connections until
 /// the exit, so that `annulus drain` can wait for it from another host.
 #[doc(hidden)]
-pub fn serve_until_exit(config: Config, source: Source) -> Result<(), ServeError> {
+pub fn serve_until_exit(mut config: Config, source: Source) -> Result<(), ServeError> {
+    restart::enable(&mut config);
     let mut exit_listener = None;
     let served = serve_and_log(config, source, &mut exit_listener);
     std::mem::forget(exit_listener);
@@ -148,6 +150,9 @@ fn serve_and_log(
     exit_listener: &mut Option<TcpListener>,
 ) -> Result<(), ServeError> {
     let served = serve_until_stopped(config, source, exit_listener);
+    let served = restart::execute()
+        .map_err(|error| ServeError::new(format!("cannot restart: {error}")))
+        .and(served);
     if let Err(error) = &served {
         service_manager::report_status(&format!("failed: {error}"));
         logging::log_fatal(&error.to_string());
@@ -327,6 +332,7 @@ fn serve_until_stopped(
     };
     let (records, bytes) = replayed;
     tracing::info!(records, bytes, "replayed the commit log");
+    node.settings.restore_overrides();
     node.monitor().note_serving();
     node.set_state(State::Serving);
     if let Err(error) = allocator::watch(&node) {
@@ -334,6 +340,9 @@ fn serve_until_stopped(
     }
     if let Err(error) = disk_probe::start(&node) {
         tracing::warn!(%error, "cannot start the thread that detects a stalled disk");
+    }
+    if let Err(error) = watch::failed_drives::start(&node) {
+        tracing::warn!(%error, "cannot start the threads that replace failed drives");
     }
     let backup_thread = backup_memory.and_then(|memory| schedule::start(&node, memory));
     if let Err(error) = leases::start(&node) {
@@ -392,6 +401,9 @@ fn serve_until_stopped(
     node.admission.save_new_boots(&node.writable_dirs());
     drives::end_boot(&node);
     retire::erase_secret_if_removed(&node);
+    if node.is_to_stop() || node.is_removed() {
+        restart::cancel();
+    }
     if node.is_decommissioned() && node.settings.cluster_secret_file().is_some() {
         node.writable_dirs().into_iter().for_each(recycle::mark_decommissioned);
     }
@@ -454,6 +466,9 @@ fn next(
         if node.is_to_stop() {
             return MainEvent::Stop("requested by an operator");
         }
+        if let Some(why) = restart::reason() {
+            return MainEvent::Stop(why);
+        }
         if let Some(what) = node.outdated() {
             return MainEvent::Outdated(what.to_owned());
         }
@@ -512,7 +527,10 @@ fn finish(
     let begun = Instant::now();
     node.check_directories();
     tracing::info!(why, "stopping");
-    node.service_manager.stopping(why);
+    match restart::reason() {
+        Some(_) => node.service_manager.reloading(),
+        None => node.service_manager.stopping(why),
+    }
     let ended = drain(node, threads, receiver);
     archive::store_last_writes(node, ARCHIVE_TIMEOUT.saturating_sub(begun.elapsed()));
     let seconds = begun.elapsed().as_secs_f32();
@@ -588,6 +606,7 @@ fn watch_signals(sender: mpsc::Sender<MainEvent>) -> Result<(), ServeError> {
                     continue;
                 }
             };
+            restart::cancel();
             if sender.send(MainEvent::Stop(why)).is_err() {
                 return;
             }

@@ -34,6 +34,7 @@ use crate::node::admission::Admission;
 use crate::node::drives::{Drive, FileSystem};
 use crate::node::health::ShardHealth;
 use crate::node::monitor::Monitor;
+use crate::node::skipped::{ListedDrives, SkippedDrives};
 use crate::service_error::ServiceError;
 use crate::service_manager::ServiceManager;
 use crate::settings::{self, Settings};
@@ -54,10 +55,12 @@ pub(crate) mod drives;
 pub(crate) mod exclusion;
 mod gauges;
 pub(crate) mod health;
+pub(crate) mod linked;
 mod lookups;
 pub(crate) mod monitor;
 pub(crate) mod replacement;
 pub(crate) mod requests;
+pub(crate) mod skipped;
 
 use contacts::Contacts;
 use gauges::Gauges;
@@ -182,7 +185,9 @@ pub(crate) struct Node {
     config: Arc<Config>,
     pub(super) settings: Settings,
     contacts: Contacts,
-    /// The directories in `data-dir`.
+    /// The drives without which the node has started.
+    pub(super) skipped: SkippedDrives,
+    /// The other directories in `data-dir`.
     pub(super) data_dirs: Vec<std::path::PathBuf>,
     /// Those with shards. Set when the start has decided on them.
     pub(super) drives: OnceLock<Vec<Drive>>,
@@ -235,6 +240,7 @@ impl Node {
         Ok(Node {
             security: Security::new(&settings, contacts.names(&config))?,
             settings,
+            skipped: SkippedDrives::default(),
             data_dirs: vec![config.data_dir.clone()],
             config,
             contacts,
@@ -271,8 +277,8 @@ impl Node {
     }
 
     /// Sets all directories in `data-dir`, of which the configuration names only the primary one.
-    pub(crate) fn with_data_dirs(self, data_dirs: Vec<std::path::PathBuf>) -> Node {
-        Node { data_dirs, ..self }
+    pub(crate) fn with_data_dirs(self, listed: ListedDrives) -> Node {
+        Node { data_dirs: listed.usable, skipped: SkippedDrives::new(listed.skipped), ..self }
     }
 
     /// Its certificates, and whose it accepts.

@@ -194,7 +194,7 @@ impl NodeServices for Services {
     }
 
     fn confirm_successor(&self, shard: u32) {
-        self.node.admission.replacement.confirm(shard);
+        self.node.confirm_successor(shard);
     }
 
     fn is_loss_accepted(&self) -> bool {

@@ -42,6 +42,8 @@ pub(crate) enum SettingsError {
 pub(super) struct Settings {
     source: Source,
     now: RwLock<(Flags, Arc<Config>)>,
+    /// What [`Settings::set`] has changed since the file was read.
+    overrides: RwLock<BTreeMap<String, String>>,
 }
 
 impl Settings {
@@ -50,7 +52,11 @@ impl Settings {
         // It was read before, and may have gone meanwhile.
         let flags = flags.unwrap_or_else(|_| source.given.clone());
         flags.backup_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
-        Settings { source, now: RwLock::new((flags, Arc::clone(config))) }
+        Settings {
+            source,
+            overrides: RwLock::default(),
+            now: RwLock::new((flags, Arc::clone(config))),
+        }
     }
 
     /// The configuration with all changes.
@@ -159,9 +165,26 @@ impl Settings {
             now.0.set(name, value).map_err(SettingsError::InvalidOption)?
         };
         self.take(&flags)?;
+        self.overrides
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(name.to_owned(), value.to_owned());
         tracing::info!(option = name, value, "changed an option");
         months::in_option(name, value).iter().for_each(|warning| tracing::warn!("{warning}"));
         Ok(())
+    }
+
+    pub(super) fn overrides(&self) -> BTreeMap<String, String> {
+        self.overrides.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Repeats the changes from before a restart that no operator has requested.
+    pub(super) fn restore_overrides(&self) {
+        for (option, value) in crate::restart::inherited_options() {
+            if let Err(error) = self.set(option, value) {
+                tracing::warn!(option, %error, "cannot restore an option");
+            }
+        }
     }
 
     /// Reads the configuration file again, and takes over what may change while the node runs.
@@ -178,6 +201,7 @@ impl Settings {
         });
         match read {
             Ok(flags) => {
+                self.overrides.write().unwrap_or_else(PoisonError::into_inner).clear();
                 let left = Config::left_for_a_restart(&before, &flags).join(", ");
                 match left.is_empty() {
                     true => tracing::info!("reloaded the configuration"),

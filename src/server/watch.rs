@@ -5,6 +5,7 @@
 
 pub(crate) mod allocator;
 pub(crate) mod disk_probe;
+pub(crate) mod failed_drives;
 pub(crate) mod hook;
 pub(crate) mod scale;
 pub(crate) mod traffic;

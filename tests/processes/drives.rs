@@ -141,9 +141,9 @@ fn failed_drive_fails_no_request_and_only_its_shards_are_rebuilt() {
         let _ = node.cli(&["backup", root.join("backups").to_str().unwrap()]).expect_code(0);
 
         node.kill_nine();
-        assert_refused(&setup, "mount an empty drive in its place");
+        // The shards that stand in for the drive's do not keep a new drive from being used.
+        drop(setup.start());
         volumes[lost] = None;
-        assert_refused(&setup, "mount every drive");
         volumes[lost] = Some(Volume::mount(&point));
         node = setup.start();
         await_health(&node);

@@ -23,6 +23,7 @@ mod disk_full;
 mod drive_pairs;
 mod drivers;
 mod drives;
+mod failed_drives;
 mod failover;
 mod first_hour;
 mod health;

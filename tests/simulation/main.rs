@@ -4,6 +4,7 @@
 mod absent;
 mod all_scenarios;
 mod availability;
+mod breakdowns;
 mod clocks;
 mod cluster;
 mod drives;

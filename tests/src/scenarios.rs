@@ -55,6 +55,7 @@ pub const SCENARIOS: &[Scenario] = &[
     cluster("clocks", ClusterScenario::draw_with_clocks, 0..60),
     cluster("restores", ClusterScenario::draw_with_restores, 0..25),
     cluster("drives", ClusterScenario::draw_with_drives, 0..24),
+    cluster("breakdowns", ClusterScenario::draw_with_breakdowns, 0..12),
     cluster("copies", ClusterScenario::draw_with_copies_that_move, 0..40),
     cluster("counts", ClusterScenario::draw_with_replica_counts, 0..12),
     cluster("users", ClusterScenario::draw_with_users, 0..40),

@@ -11,6 +11,7 @@
 pub(crate) mod abilities;
 mod disk_speed;
 mod faults;
+pub(crate) mod moves;
 mod quorums;
 mod traffic;
 
@@ -164,6 +165,11 @@ pub fn assess(topology: &Topology, schema: &Schema, nodes: &[NodeCondition]) -> 
     }
 }
 
+/// Whether the node is being removed by force.
+pub(crate) fn is_replaced(schema: &Schema, node: NodeId) -> bool {
+    schema.map().and_then(|map| map.member(node)).is_some_and(|it| it.state == MemberState::Dead)
+}
+
 impl HealthState {
     /// The name in JSON and in text.
     #[must_use]
@@ -218,8 +224,7 @@ impl Member {
             Ok(at) => nodes[at],
             Err(_) => NodeCondition { node, reach, is_drained: false, faults },
         };
-        let member = schema.map().and_then(|map| map.member(node));
-        Member { condition, is_replaced: member.is_some_and(|it| it.state == MemberState::Dead) }
+        Member { condition, is_replaced: is_replaced(schema, node) }
     }
 
     /// Why the member takes no part in requests at all.
@@ -330,10 +335,10 @@ fn namespace_reasons<'a>(namespaces: impl Iterator<Item = &'a NamespaceHealth>) 
                 "too few intact replicas, so requests for damaged ranges can fail".to_owned()
             }
             (0, 0) if namespace.partitions_unscannable > 0 => format!(
-                "reads and writes succeed, but there is no quorum to scan or export {}",
+                "reads and writes have a quorum, but there is no quorum to scan or export {}",
                 share(namespace.partitions_unscannable)
             ),
-            (0, 0) => "fewer working replicas, but requests succeed".to_owned(),
+            (0, 0) => "fewer working replicas, but reads and writes have a quorum".to_owned(),
             (0, writes) => format!("no quorum to write {}", share(writes)),
             (reads, 0) => format!("no quorum to read {}", share(reads)),
             (reads, writes) if reads == writes => {

@@ -3,11 +3,13 @@
 //! Invariant: no module here reads a file or a clock. The server and the simulator collect the observations and store the
 //! results, so both make the same decisions.
 
+pub(crate) mod breakdown;
 mod lineage;
 mod observation;
 mod readiness;
 mod replacement;
 
+pub use breakdown::{BREAKDOWN_LEVEL, RebuildTimer, can_rebuild};
 pub use lineage::{Lineage, Provenance, ShardDirectory};
 pub use observation::{DriveObservation, Observation, Phase, ShardObservation};
 pub use readiness::{ClusterObservation, Readiness, Unready, Waits};

@@ -5,10 +5,16 @@
 
 use annulus_engine::model::Instant;
 
+/// A shorter time without a finished move is no stall, in nanoseconds.
+const STALL_NANOS_MIN: u64 = 30_000_000_000;
+
 /// Estimates the rate and the remaining time of the partition moves in progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     began: Instant,
+    /// When `left` last changed, and the time since the change before, or half the previous such time if that is longer.
+    changed: Instant,
+    pause_nanos: u64,
     /// Partitions that have finished their move.
     pub moved: usize,
     /// Partitions that have not.
@@ -19,10 +25,21 @@ impl Progress {
     /// Records how many partitions are left.
     pub fn note(&mut self, now: Instant, left: usize) {
         if self.left == 0 {
-            *self = Progress { began: now, ..Progress::default() };
+            *self = Progress { began: now, changed: now, ..Progress::default() };
+        }
+        if left != self.left {
+            self.pause_nanos = now.nanos_since(self.changed).max(self.pause_nanos / 2);
+            self.changed = now;
         }
         self.moved += self.left.saturating_sub(left);
         self.left = left;
+    }
+
+    /// Whether no move has finished for much longer than usual, so that the rate predicts nothing.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_stalled(&self, now: Instant) -> bool {
+        now.nanos_since(self.changed) > STALL_NANOS_MIN.max(self.pause_nanos.saturating_mul(4))
     }
 
     /// The time taken so far, in nanoseconds, and that for the rest at the same rate. None while none has

@@ -2,11 +2,28 @@
 //!
 //! Invariant: reading never waits for the drive.
 
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{PoisonError, RwLock};
 use std::time::Instant;
 
 use annulus_node::health::{DiskSpeed, Fault, Faults};
+
+/// The errors that mean a failed disk. A lack of space, memory or file descriptors is reported elsewhere.
+const DISK_ERRORS: [i32; 8] = [
+    libc::EIO,
+    libc::EROFS,
+    libc::ENOENT,
+    libc::ENODEV,
+    libc::ENXIO,
+    libc::ESTALE,
+    libc::ENOTCONN,
+    libc::EUCLEAN,
+];
+
+pub(crate) fn is_disk_error(error: &io::Error) -> bool {
+    error.raw_os_error().is_some_and(|code| DISK_ERRORS.contains(&code))
+}
 
 /// What the disk probe and the main thread have found out about the disk.
 #[derive(Default)]

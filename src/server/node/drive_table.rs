@@ -21,16 +21,29 @@ pub(crate) struct DriveTable {
     pub(crate) generation: u64,
     /// By shard number.
     pub(crate) shards: Vec<ShardEntry>,
+    /// The listed drives that the last start could not use.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) skipped: Vec<DriveLocation>,
+}
+
+/// Where a drive was last seen.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DriveLocation {
+    /// The absolute path of its data directory.
+    pub(crate) dir: String,
+    /// Where the file system of that directory was mounted, or `/` if it was not a volume.
+    pub(crate) mount_point: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ShardEntry {
     #[serde(flatten)]
     pub(crate) lineage: Lineage,
-    /// The absolute path of its data directory.
-    pub(crate) dir: String,
-    /// Where the file system of that directory was mounted, or `/` if it was not a volume.
-    pub(crate) mount_point: String,
+    #[serde(flatten)]
+    pub(crate) place: DriveLocation,
+    /// The skipped drive that has the original of this shard.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) home: Option<DriveLocation>,
     /// Whether a start has given up the shard's data, and may not have created its new directory yet.
     pub(crate) is_pending: bool,
 }
@@ -56,15 +69,37 @@ impl DriveTable {
         self
     }
 
+    pub(crate) fn has_skipped(&self, dir: &Path) -> bool {
+        self.skipped.iter().any(|it| it.is_at(dir))
+    }
+
     /// The table that follows this one.
     pub(crate) fn with_shards(&self, shards: Vec<ShardEntry>) -> DriveTable {
-        DriveTable { generation: self.generation + 1, shards }
+        DriveTable { generation: self.generation + 1, shards, skipped: self.skipped.clone() }
     }
 }
 
 impl ShardEntry {
     /// For a shard in this data directory, which need not exist yet.
     pub(crate) fn new(dir: &Path, lineage: Lineage) -> ShardEntry {
+        ShardEntry { lineage, place: DriveLocation::of(dir), home: None, is_pending: false }
+    }
+
+    /// The drive for whose shard this one stands in. A *substitute* is a successor on another drive that has stored nothing yet.
+    pub(crate) fn awaited_drive(&self) -> Option<&DriveLocation> {
+        self.home.as_ref().filter(|_| self.lineage.original.is_some())
+    }
+}
+
+impl DriveLocation {
+    /// Whether it has this path. Does not access the drive.
+    pub(crate) fn is_at(&self, dir: &Path) -> bool {
+        std::path::absolute(dir)
+            .is_ok_and(|it| Path::new(&*it.to_string_lossy()) == Path::new(&self.dir))
+    }
+
+    /// The present place of a data directory, which need not exist yet.
+    pub(crate) fn of(dir: &Path) -> DriveLocation {
         let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
         let existing = dir.ancestors().find_map(|it| it.canonicalize().ok()).unwrap_or_default();
         let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
@@ -73,6 +108,6 @@ impl ShardEntry {
             Mount::Root => "/".to_owned(),
             Mount::Volume | Mount::Missing(_) => top.unwrap_or(&existing).display().to_string(),
         };
-        ShardEntry { lineage, dir: dir.display().to_string(), mount_point, is_pending: false }
+        DriveLocation { dir: dir.display().to_string(), mount_point }
     }
 }

@@ -20,6 +20,7 @@ use crate::layout::dir_name;
 use crate::node::Node;
 use crate::node::data_directory::DataDirectory;
 use crate::node::disk_state::DiskState;
+use crate::node::linked::LinkedDir;
 use crate::service_error::ServiceError;
 
 pub(crate) struct Drive {
@@ -27,6 +28,7 @@ pub(crate) struct Drive {
     /// Ascending, and never empty.
     pub(crate) shards: Vec<u32>,
     pub(crate) file_system: Arc<FileSystem>,
+    pub(crate) links: Vec<LinkedDir>,
     pub(crate) state: DiskState,
     /// The epoch of the last schema that this process has stored here. It is locked during the write.
     pub(crate) saved_epoch: futures_util::lock::Mutex<u64>,
@@ -46,6 +48,11 @@ pub(crate) struct FileSystem {
 impl Drive {
     pub(crate) fn dir(&self) -> &Path {
         self.directory.path()
+    }
+
+    /// Whether the directory of one of its shards is on another file system.
+    pub(crate) fn is_linked(&self, shard: usize) -> bool {
+        self.links.iter().flat_map(|it| &it.shards).any(|it| *it as usize == shard)
     }
 
     pub(crate) fn observe(&self) -> DriveObservation {
@@ -124,19 +131,44 @@ impl Node {
         Some(per_shard.saturating_mul(self.health().len() as u64))
     }
 
-    /// Empty unless the node has several drives.
+    /// Empty unless the node has several drives or linked directories. Each shard is listed once.
     pub(crate) fn drive_statuses(&self) -> Vec<DriveStatus> {
-        let status_of = |drive: &Drive| {
+        let status_of = |dir: &Path, shards: Vec<u32>, has_failed| {
+            let mut health = shards.iter().filter_map(|it| self.health().get(*it as usize));
             let mut status = DriveStatus::default();
-            status.dir = drive.dir().display().to_string();
-            status.shards.clone_from(&drive.shards);
-            status.free_bytes = drive.file_system.free();
-            status.total_bytes = drive.file_system.total_bytes;
-            status.has_failed = self.has_failed(drive);
-            status.is_incomplete = self.has_shard_with(drive, Fault::Incomplete);
+            status.is_incomplete = health.any(|it| it.faults().contains(Fault::Incomplete));
+            (status.dir, status.shards, status.has_failed) =
+                (dir.display().to_string(), shards, has_failed);
             status
         };
-        self.several_drives().iter().map(status_of).collect()
+        let (substitutes, mut all) = (self.substitutes(), Vec::new());
+        for drive in self.drives() {
+            let own = drive
+                .shards
+                .iter()
+                .filter(|it| !substitutes.contains(it) && !drive.is_linked(**it as usize));
+            let has_failed = self.has_failed(drive);
+            let mut status = status_of(drive.dir(), own.copied().collect(), has_failed);
+            (status.free_bytes, status.total_bytes) =
+                (drive.file_system.free(), drive.file_system.total_bytes);
+            all.push(status);
+            for link in &drive.links {
+                let mut status = status_of(&link.dir, link.shards.clone(), has_failed);
+                (status.free_bytes, status.total_bytes) =
+                    (link.free_bytes.load(Ordering::Relaxed), link.total_bytes);
+                all.push(status);
+            }
+        }
+        all.extend(
+            self.skipped.drives.iter().map(|it| status_of(&it.dir, self.substitutes_for(it), true)),
+        );
+        if all.len() > 1 { all } else { Vec::new() }
+    }
+
+    /// The directory under which [`Node::drive_statuses`] lists a shard.
+    pub(crate) fn drive_name_of(&self, shard: usize) -> Option<String> {
+        let has_shard = |drive: &DriveStatus| drive.shards.iter().any(|it| *it as usize == shard);
+        self.drive_statuses().into_iter().find(has_shard).map(|it| it.dir)
     }
 
     pub(crate) fn is_full(&self, drive: &Drive) -> bool {
@@ -147,7 +179,9 @@ impl Node {
     /// Refuses work that needs all of several drives, if one has failed.
     pub(crate) fn require_all_drives(&self) -> Result<(), ServiceError> {
         let failed = self.several_drives().iter().find(|drive| self.has_failed(drive));
-        failed.map_or(Ok(()), |drive| Err(ServiceError::FailedDrive(drive.dir().to_owned())))
+        let skipped = self.skipped.drives.iter().find(|it| !self.substitutes_for(it).is_empty());
+        let dir = failed.map(Drive::dir).or(skipped.map(|it| it.dir.as_path()));
+        dir.map_or(Ok(()), |dir| Err(ServiceError::FailedDrive(dir.to_owned())))
     }
 
     fn several_drives(&self) -> &[Drive] {
@@ -156,11 +190,6 @@ impl Node {
 
     fn has_failed(&self, drive: &Drive) -> bool {
         self.monitor().observe(self).has_failed(&drive.observe())
-    }
-
-    fn has_shard_with(&self, drive: &Drive, fault: Fault) -> bool {
-        let mut shards = drive.shards.iter().filter_map(|it| self.health().get(*it as usize));
-        shards.any(|it| it.faults().contains(fault))
     }
 
     fn relative<'a>(&self, dir: &'a Path) -> &'a Path {

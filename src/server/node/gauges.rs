@@ -148,8 +148,11 @@ impl Node {
     /// is logged once.
     pub(crate) fn note_disk(&self, shard: usize, stats: &ShardStats) {
         let drive = self.drive_of(shard);
-        drive.file_system.free_bytes.store(stats.disk_free_bytes, Ordering::Relaxed);
+        if !drive.is_linked(shard) {
+            drive.file_system.free_bytes.store(stats.disk_free_bytes, Ordering::Relaxed);
+        }
         let health = self.health();
+        health[shard].table_bytes.store(stats.table_bytes, Ordering::Relaxed);
         health[shard].note_disk_level(disk_level(stats.space_level));
         let level = health.iter().map(ShardHealth::disk_level).max().unwrap_or(0);
         let before = self.gauges.disk_level.swap(level, Ordering::AcqRel);

@@ -89,6 +89,7 @@ pub(crate) struct ShardHealth {
     is_stall_logged: AtomicBool,
     /// It can vote on its partitions in the topologies below this generation.
     votes_below: AtomicU64,
+    pub(crate) table_bytes: AtomicU64,
     /// Updated with each snapshot of its metrics.
     pub(crate) row_cache: RowCacheMetrics,
     /// Likewise.
@@ -115,6 +116,7 @@ impl ShardHealth {
             is_stalled: AtomicBool::new(false),
             is_stall_logged: AtomicBool::new(false),
             votes_below: AtomicU64::new(0),
+            table_bytes: AtomicU64::new(0),
             row_cache: RowCacheMetrics::default(),
             timing: RwLock::default(),
         }

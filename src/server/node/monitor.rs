@@ -74,6 +74,16 @@ impl Monitor {
         })
     }
 
+    /// Evaluates the cluster as shard 0 has last seen it; `None` until that shard has published its view.
+    pub(crate) fn with_cluster<T>(
+        &self,
+        node: &Node,
+        evaluate: impl FnOnce(ClusterObservation<'_>) -> T,
+    ) -> Option<T> {
+        let (ClusterView { topology, schema, nodes }, assessment) = &self.assess(node)?;
+        Some(evaluate(ClusterObservation { topology, schema, nodes, assessment }))
+    }
+
     /// The faults of the whole node.
     pub(crate) fn faults(&self, node: &Node) -> Faults {
         self.observe(node).faults()
@@ -84,9 +94,18 @@ impl Monitor {
         Observation {
             phase: node.state(),
             shards: node.health().iter().map(ShardHealth::observe).collect(),
-            drives: node.drives().iter().map(Drive::observe).collect(),
+            drives: node
+                .drives()
+                .iter()
+                .map(Drive::observe)
+                .chain(node.skipped.drives.iter().map(|it| node.observe_skipped(it)))
+                .collect(),
             metadata_faults: outage_faults(node, &schema)
-                .with(Fault::MetadataOutdated, self.is_outdated(&schema)),
+                .with(Fault::MetadataOutdated, self.is_outdated(&schema))
+                .with(
+                    Fault::RebuildPending,
+                    node.skipped.is_rebuild_pending.load(Ordering::Relaxed),
+                ),
             clock_off_us: node.clock_off_us(),
             has_other_members: node.has_other_members(),
         }

@@ -1,7 +1,7 @@
 //! The drives at a start: finds the shards in the directories of `data-dir`, replaces lost ones, and places new ones.
 //!
 //! ```text
-//! configure     chooses the primary drive, without a lock or a write
+//! configure     skips failed drives and chooses the primary one, without a lock or a lasting write
 //! lock          locks every directory
 //! recover       gives the primary drive the newest metadata, and creates the successors of lost shards
 //!               (the rest of the start then uses only the primary drive)
@@ -18,9 +18,10 @@ mod inventory;
 mod loss;
 mod placeholders;
 mod returns;
+pub(crate) mod triage;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use annulus_config::boots::Boots;
@@ -39,6 +40,8 @@ use crate::node::data_directory::DataDirectory;
 use crate::node::disk_state::DiskState;
 use crate::node::drive_table::{DriveTable, ShardEntry};
 use crate::node::drives::{Drive, FileSystem};
+use crate::node::linked;
+use crate::node::skipped::{ListedDrives, SkippedDrive};
 use crate::node::{Node, NodeIdentity, replacement};
 use crate::pinning::Pinning;
 use crate::start::drives::assignment::Volumes;
@@ -46,11 +49,19 @@ use crate::start::drives::inventory::Inventory;
 use crate::start::{directory, first_start, survey};
 
 /// The configuration with the primary drive as its `data_dir`, and all directories of the given one.
-pub(crate) fn configure(given: &Config) -> Result<(Arc<Config>, Vec<PathBuf>), NodeError> {
-    let dirs = data_dirs::split(&given.data_dir);
-    let found = Inventory::read(&dirs)?;
-    let primary = loss::locations(&found, given)?.first().copied().flatten().unwrap_or(0);
-    Ok((Arc::new(Config { data_dir: dirs[primary].clone(), ..given.clone() }), dirs))
+pub(crate) fn configure(given: &Config) -> Result<(Arc<Config>, ListedDrives), NodeError> {
+    let mut usable = data_dirs::split(&given.data_dir);
+    let skipped = triage::run(&usable, given);
+    usable.retain(|dir| skipped.iter().all(|it| it.dir != *dir));
+    for SkippedDrive { dir, reason, .. } in &skipped {
+        tracing::error!(dir = %dir.display(), %reason, "starting without a drive");
+    }
+    let found = Inventory::read(&usable)?;
+    let primary = loss::locations(&found, &skipped, given)?.first().copied().flatten().unwrap_or(0);
+    Ok((
+        Arc::new(Config { data_dir: usable[primary].clone(), ..given.clone() }),
+        ListedDrives { usable, skipped },
+    ))
 }
 
 /// Creates and locks the directories.
@@ -73,7 +84,7 @@ pub(super) async fn recover(
     now: WallMicros,
 ) -> Result<(), NodeError> {
     let found = Inventory::read(&node.data_dirs)?;
-    let locations = loss::locations(&found, node.config())?;
+    let locations = loss::locations(&found, &node.skipped.drives, node.config())?;
     if locations.first().copied().flatten().is_some_and(|it| it != primary_index(node)) {
         return Err(NodeError::DrivesChanged);
     }
@@ -81,6 +92,8 @@ pub(super) async fn recover(
         return Ok(());
     }
     let primary = &node.config().data_dir;
+    returns::discard_substitutes(&found)?;
+    returns::forget_refused_start(&found)?;
     copies::update_primary(primary, &found.used_dirs())?;
     let is_replicated = loss::cluster_schema(&found, node.config()).is_some();
     // A replica without any log would not know that it has lost something.
@@ -92,7 +105,7 @@ pub(super) async fn recover(
         replacement::write(primary, Stage::Rebuilding)?;
     }
     returns::take_back(&found, primary)?;
-    loss::replace_shards(&found, &locations, node.config(), disk, now).await
+    loss::replace_shards(&found, &locations, node, disk, now).await
 }
 
 /// If the start creates a new node, deletes what a failed first start has left on the other drives.
@@ -162,20 +175,19 @@ pub(super) fn place_shards(
 
     let primary = &node.config().data_dir;
     copies::distribute(primary, drives.iter().map(Drive::dir))?;
-    let lineages = found.shards.iter().map(|shard| match shard {
-        Some(shard) => found.lineage_of(shard).with_found(shard.directory),
-        None => Lineage::new(identity.created.0),
+    let entries = found.shards.iter().zip(&locations).map(|(shard, index)| match shard {
+        Some(shard) => found.entry_of(shard),
+        None => ShardEntry::new(&dirs[*index], Lineage::new(identity.created.0)),
     });
-    let is_given_up = node.config().accept_loss || identity.is_standalone;
-    let lineages: Vec<Lineage> =
-        lineages.map(|it| if is_given_up { it.without_original() } else { it }).collect();
+    let mut table = found.table.with_shards(entries.collect());
+    table.skipped = node.skipped.drives.iter().filter_map(|it| it.place.clone()).collect();
+    if node.config().accept_loss || identity.is_standalone {
+        table.shards.iter_mut().for_each(|it| it.lineage = it.lineage.without_original());
+    }
     if drives.len() > 1 || !found.table.shards.is_empty() {
         for shard in found.shards.iter().flatten() {
             record_boot(&dirs[shard.location], shard.identity.shard as usize, identity.boot_epoch)?;
         }
-        let entries =
-            locations.iter().zip(&lineages).map(|(index, it)| ShardEntry::new(&dirs[*index], *it));
-        let table = found.table.with_shards(entries.collect());
         for drive in &drives {
             table.save(drive.dir()).map_err(NodeError::file(drive.dir()))?;
             tracing::info!(dir = %drive.dir().display(), shards = ?drive.shards, "using a drive");
@@ -184,13 +196,14 @@ pub(super) fn place_shards(
         node.set_provisional(true);
     }
     if !identity.is_standalone {
-        let successors = (0..).zip(&lineages).filter(|(_, it)| it.original.is_some());
+        let successors = (0..).zip(&table.shards).filter(|(_, it)| it.lineage.original.is_some());
         node.admission
             .replacement
             .load(replacement::read(primary)?, successors.map(|it| it.0).collect());
     }
     // Only this thread sets them.
     let _ = node.drives.set(drives);
+    let _ = node.skipped.table.set(table);
     placeholders::update(node).map_err(NodeError::file(primary))
 }
 
@@ -258,7 +271,8 @@ fn drives_of(locked: Vec<DataDirectory>, locations: &[usize], volumes: &Volumes)
             })
         }));
         let (state, saved_epoch) = (DiskState::default(), 0.into());
-        drives.push(Drive { directory, shards, file_system, state, saved_epoch });
+        let links = linked::find(directory.path(), &shards, device);
+        drives.push(Drive { directory, shards, links, file_system, state, saved_epoch });
     }
     drives.sort_by_key(|drive| drive.shards[0]);
     drives

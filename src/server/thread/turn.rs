@@ -473,7 +473,9 @@ impl Served {
                     let _ = reply.unbounded_send(self.server.load_by_key());
                 }
                 ShardRequest::SlowLog(reset, reply) => {
-                    let _ = reply.unbounded_send(self.server.slow_log(reset));
+                    let _ = reply.unbounded_send(
+                        self.server.slow_log(reset).on_drive(self.node.drive_name_of(self.index)),
+                    );
                 }
                 ShardRequest::HotKeys(reply) => self.server.gather_hot_keys(reply),
                 ShardRequest::Compact(only) => self.server.start_compaction(only),

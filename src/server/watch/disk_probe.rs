@@ -4,33 +4,23 @@
 //! Invariant: each drive's probe has its own thread, for which nothing waits. Its file has no name, so it never
 //! appears in the data directory.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::layout::dir_name;
-use crate::node::disk_state::DiskState;
+use annulus_tuning::disk_profile::file_system;
+
+use crate::node::disk_state::{DiskState, is_disk_error};
 use crate::node::drives::Drive;
 use crate::node::{Node, State};
 use crate::pause::pause;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const BLOCK_SIZE: usize = 4096;
-/// The errors that mean a failed disk. A lack of space, memory or file descriptors is reported elsewhere.
-const DISK_ERRORS: [i32; 8] = [
-    libc::EIO,
-    libc::EROFS,
-    libc::ENOENT,
-    libc::ENODEV,
-    libc::ENXIO,
-    libc::ESTALE,
-    libc::ENOTCONN,
-    libc::EUCLEAN,
-];
 
 /// Starts a thread for each drive; they end when the node drains.
 pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
@@ -40,6 +30,9 @@ pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
             let drive = &node.drives()[index];
             while node.state() != State::Draining {
                 probe_all(drive.dir(), &mut probes, &drive.state);
+                if !drive.links.is_empty() {
+                    measure_space(drive);
+                }
                 if node.writable_dirs().contains(&drive.dir()) {
                     drive.directory.exit_if_replaced();
                 }
@@ -53,17 +46,21 @@ pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
 
 /// One probe for each file system, because a shard's directory may be a mount point.
 fn probes_of(drive: &Drive) -> Vec<Probe> {
-    let data_dir = drive.dir();
-    let shards = drive.shards.iter().map(|shard| data_dir.join(dir_name(*shard as usize)));
-    let with_device = |dir: PathBuf| Some((dir.metadata().ok()?.dev(), dir));
-    let dirs: BTreeMap<u64, PathBuf> =
-        shards.chain([data_dir.to_owned()]).filter_map(with_device).collect();
-    dirs.into_values().map(|dir| Probe { dir, file: None }).collect()
+    let dirs = drive.links.iter().map(|it| it.dir.as_path()).chain([drive.dir()]);
+    dirs.map(|dir| Probe { dir: dir.to_owned(), file: None }).collect()
+}
+
+/// Each shard measures only the file system of its own directory.
+fn measure_space(drive: &Drive) {
+    let links = drive.links.iter().map(|it| (it.dir.as_path(), &it.free_bytes));
+    for (dir, free_bytes) in links.chain([(drive.dir(), &drive.file_system.free_bytes)]) {
+        if let Ok((_, space)) = file_system(dir) {
+            free_bytes.store(space.free, Ordering::Relaxed);
+        }
+    }
 }
 
 fn probe_all(dir: &Path, probes: &mut [Probe], disk: &DiskState) {
-    let is_disk_error =
-        |error: &io::Error| error.raw_os_error().is_some_and(|code| DISK_ERRORS.contains(&code));
     let error = disk.while_probing(|| {
         probes.iter_mut().filter_map(|probe| probe.write().err()).find(is_disk_error)
     });

@@ -236,6 +236,9 @@ impl SimCluster {
         self.follow_replacement(address);
         self.observe(address.node);
         self.reconcile_members();
+        if self.common.replace_after.is_some() {
+            self.restart_if_requested(address.node);
+        }
     }
 
     /// A process has ended. Its closed connections wake the shards of the other nodes, which matters where detection

@@ -3,7 +3,7 @@
 //! Invariant: `annulus_node::lifecycle` decides which directory may serve, and when a missing one is disowned. Only then
 //! do the histories show a loss, so a drive that returns in time excuses nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use annulus_engine::model::WallMicros;
@@ -34,6 +34,8 @@ pub enum DriveEvent {
     Copy,
     /// The node's power is cut, and the copy takes its place. If the node refuses that, an empty drive does.
     RollBack,
+    /// The node's power is cut, and it starts without the drive until that returns or its shard is rebuilt.
+    Unmount,
 }
 
 /// The files `DRIVES` and `INCOMPLETE` of a node.
@@ -42,12 +44,15 @@ pub(super) struct DriveFiles {
     /// By shard; empty before the first start.
     lineages: Vec<Lineage>,
     stage: Stage,
+    /// The successors that wait for their drive, and whether `replace-after` has passed already.
+    substitutes: BTreeSet<u32>,
+    has_waited: bool,
 }
 
 impl DriveFiles {
     /// For a node that has lost all its drives.
     pub(super) fn of_replacement() -> DriveFiles {
-        DriveFiles { lineages: Vec::new(), stage: Stage::Rebuilding }
+        DriveFiles { stage: Stage::Rebuilding, ..DriveFiles::default() }
     }
 }
 
@@ -79,6 +84,8 @@ pub struct DriveStats {
     pub undetected_copies: u64,
     /// Losses that an operator had to accept.
     pub accepted_losses: u64,
+    /// Failed drives that their node has given up by itself.
+    pub given_up: u64,
 }
 
 impl Host {
@@ -119,6 +126,10 @@ impl SimCluster {
             // Without another drive, nothing would remember the node.
             _ if !self.has_other_drive(node, shard) => {}
             DriveEvent::Replace => self.replace_drive(node, shard),
+            DriveEvent::Unmount => {
+                self.replace_drive(node, shard);
+                self.nodes[node as usize].files.substitutes.insert(shard);
+            }
             DriveEvent::Return => {
                 let Some(old) = self.drives.replaced.remove(&place) else { return };
                 self.drives.stats.returned += u64::from(self.try_mount(node, shard, old));
@@ -150,6 +161,7 @@ impl SimCluster {
         if lineage.original.is_none() {
             self.drives.replaced.insert((node, shard), host.copy_disk(now));
         }
+        files.substitutes.remove(&shard);
         let WallMicros(created_us) = host.replace_disk(options);
         (*lineage, files.stage) = (lineage.with_successor(created_us), Stage::Unconfirmed);
     }
@@ -187,7 +199,23 @@ impl SimCluster {
                 .collect(),
         );
         monitor.replacement.load(files.stage, successors(files).collect());
+        monitor.substitutes.replace(files.substitutes.clone());
+        monitor.has_waited.set(std::mem::take(&mut files.has_waited));
         Rc::new(monitor)
+    }
+
+    /// Restarts a node without the failed drives that it has given up.
+    pub(super) fn restart_if_requested(&mut self, node: u32) {
+        let Some(monitor) = self.nodes[node as usize].hosts[0].monitor() else { return };
+        let shards = monitor.given_up.take();
+        if shards.is_empty() {
+            return;
+        }
+        self.note(format!("node {node} gives up the drives of its shards {shards:?}"));
+        self.drives.stats.given_up += 1;
+        shards.into_iter().for_each(|shard| self.strike_drive(node, shard, DriveEvent::Unmount));
+        self.nodes[node as usize].files.has_waited = true;
+        self.start(node);
     }
 
     /// No member objects to the directories with which the node has started.

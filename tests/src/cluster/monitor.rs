@@ -5,7 +5,7 @@
 //! [`SimCluster::monitor_nodes`], because the faults change what the nodes gossip.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use annulus_node::commands::{ClusterStatus, NodeDetails, Placement, StatusReply}
 use annulus_node::disk_level;
 use annulus_node::health::{Assessment, DiskSpeed, Fault, Faults, assess};
 use annulus_node::internal::{
-    ClusterObservation, DriveObservation, Observation, Phase, Readiness, Replacement,
-    ShardObservation, Waits,
+    ClusterObservation, DriveObservation, Observation, Phase, Readiness, RebuildTimer, Replacement,
+    ShardObservation, Waits, can_rebuild,
 };
 use annulus_node::metadata::member_commands::Planned;
 use annulus_node::metadata::upgrade::LEVELS;
@@ -44,6 +44,15 @@ pub(super) struct Monitor {
     pub(super) drives: Vec<Rc<Drive>>,
     pub(super) replacement: Replacement,
     readiness: Readiness,
+    /// The shards whose drive was missing at the start.
+    pub(super) substitutes: RefCell<BTreeSet<u32>>,
+    /// Whether their drives had failed for `replace-after` before the start.
+    pub(super) has_waited: Cell<bool>,
+    /// The shards without whose drives the node wants to restart.
+    pub(super) given_up: RefCell<Vec<u32>>,
+    rebuild_timer: RefCell<RebuildTimer>,
+    is_rebuild_pending: Cell<bool>,
+    are_released: Cell<bool>,
     started: Instant,
     next_note: Cell<Instant>,
     faults: Cell<Faults>,
@@ -99,6 +108,27 @@ impl Monitor {
         Monitor { started: drives[0].runtime.now(), drives, ..Monitor::default() }
     }
 
+    pub(super) fn confirm_successor(&self, shard: u32) {
+        if self.are_released.get()
+            || self.replacement.is_loss_accepted()
+            || !self.substitutes.borrow().contains(&shard)
+        {
+            self.replacement.confirm(shard);
+        }
+    }
+
+    fn missing_drive(&self) -> Option<DriveObservation> {
+        let shards: Vec<u32> = self
+            .substitutes
+            .borrow()
+            .iter()
+            .copied()
+            .filter(|it| self.replacement.is_unconfirmed(*it))
+            .collect();
+        let faults = Faults::default().with(Fault::DiskFailed, true);
+        (!shards.is_empty()).then_some(DriveObservation { shards, faults })
+    }
+
     /// The node's own part of the reply to `status`.
     pub(super) fn status(&self, node: u32) -> Vec<u8> {
         let placement = Placement {
@@ -137,10 +167,29 @@ impl SimCluster {
         if observation.phase == Phase::Serving {
             monitor.drives.iter().for_each(Drive::probe_if_due);
         }
+        self.check_failed_drives(node, &observation);
         monitor.faults.set(observation.faults());
         monitor.disk_level.set(observation.disk_level());
         monitor.readiness.note_members(&server.conditions());
         self.nodes[node as usize].hosts[0].note_condition(monitor.faults.get());
+    }
+
+    /// Runs the node's timer for failed drives. Only the nodes with even numbers have room for a rebuild.
+    fn check_failed_drives(&self, node: u32, seen: &Observation) -> Option<()> {
+        let (host, after) = (&self.nodes[node as usize].hosts[0], self.common.replace_after?);
+        let (server, monitor, schema) = (host.server()?, host.monitor()?, &host.schema()?);
+        monitor.is_rebuild_pending.set(node.is_multiple_of(2) && can_rebuild(seen, schema));
+        let failed = seen.drives[..monitor.drives.len()].iter().filter(|it| seen.has_failed(it));
+        let failed: Vec<u32> = failed.flat_map(|it| &it.shards).copied().collect();
+        let limit = if failed.is_empty() && monitor.has_waited.get() { 0 } else { after };
+        let (nodes, assessment) = (&server.conditions(), &self.assessment(node)?);
+        let cluster = ClusterObservation { topology: server.topology(), schema, nodes, assessment };
+        let [elapsed, limit] = [NOTE_NANOS, limit].map(Duration::from_nanos);
+        let is_due = monitor.rebuild_timer.borrow_mut().tick(elapsed, limit, seen, cluster);
+        // When all faults end, an operator provides the drives that are still missing.
+        monitor.are_released.set((is_due && failed.is_empty()) || self.drives.accepts_losses);
+        monitor.given_up.replace(if is_due { failed } else { Vec::new() });
+        Some(())
     }
 
     /// `None` unless the node's first shard has opened.
@@ -169,8 +218,9 @@ impl SimCluster {
                 (true, true) => Phase::Serving,
             },
             shards: node.hosts.iter().map(of_shard).collect(),
-            drives: monitor.drives.iter().map(of_drive).collect(),
-            metadata_faults: Faults::default(),
+            drives: monitor.drives.iter().map(of_drive).chain(monitor.missing_drive()).collect(),
+            metadata_faults: Faults::default()
+                .with(Fault::RebuildPending, monitor.is_rebuild_pending.get()),
             clock_off_us: match node.hosts[0].runtime.node_clock().map(|it| it.state()) {
                 Some(ClockState::Off(micros)) => micros,
                 _ => 0,

@@ -263,7 +263,7 @@ impl NodeServices for ServicesOf {
     }
 
     fn confirm_successor(&self, shard: u32) {
-        self.0.monitor.replacement.confirm(shard);
+        self.0.monitor.confirm_successor(shard);
     }
 
     fn is_loss_accepted(&self) -> bool {

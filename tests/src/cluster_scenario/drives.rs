@@ -66,16 +66,28 @@ impl ClusterScenario {
         scenario
     }
 
+    /// The same with a short `replace-after`, and with drives that stay broken for about that long.
+    #[must_use]
+    pub fn draw_with_breakdowns(seed: u64) -> ClusterScenario {
+        let (mut scenario, mut rng) =
+            (ClusterScenario::draw_with_drives(seed), Rng::new(seed ^ 0xB4EA));
+        scenario.options.replace_after = Some(rng.between(1_500, 4_000) * MS);
+        scenario
+    }
+
     pub(super) fn draw_drive_incidents(&self, rng: &mut Rng) -> Vec<(u64, ScenarioEvent)> {
         let mut plan = Vec::new();
         let mut kind = usize::try_from(self.options.seed % Self::DRIVE_INCIDENTS).expect("a few");
-        for _ in 0..self.drive_incidents {
+        for number in 0..self.drive_incidents {
             let mut others: Vec<u32> = (0..self.options.nodes).collect();
             let nodes = [(); 3].map(|()| others.swap_remove(rng.index(others.len())));
             let (draw, at, position) =
                 (INCIDENTS[kind], rng.between(2_500, 4_500) * MS, rng.index(6));
             let shard_of = |count: u32| u32::try_from(position).expect("a few") * count / 6;
             let shards = self.options.shard_counts().into_iter().map(shard_of).collect();
+            let is_breakdown =
+                self.options.replace_after.is_some() && (number == 0 || rng.one_in(2));
+            let draw = if is_breakdown { broken_drive } else { draw };
             draw(&mut Incident { rng, plan: &mut plan, at, nodes, shards });
             kind = rng.index(INCIDENTS.len());
         }
@@ -120,6 +132,23 @@ fn ailing_drive(it: &mut Incident<'_>) {
         it.add([it.drive(node, DriveEvent::Replace)], 200);
     }
     it.add([HealDisk(node, it.shards[node as usize]), Start(node)], 0);
+}
+
+/// A drive breaks or is missing at a start. It may recover just before or after it is given up.
+fn broken_drive(it: &mut Incident<'_>) {
+    let [node, other, _] = it.nodes;
+    let faults =
+        [DriveEvent::Fail, DriveEvent::Fail, DriveEvent::Unmount, DriveEvent::Freeze(12_000 * MS)];
+    let fault = faults[it.rng.index(faults.len())];
+    it.add([it.drive(node, fault), Start(node)], 1_000);
+    let meanwhile = [Join, Join, Crash(other), it.drive(other, DriveEvent::Fail), CompactAll];
+    let (chosen, pause_ms) = (it.rng.index(meanwhile.len()), it.rng.between(2_000, 12_000));
+    it.add(meanwhile.into_iter().nth(chosen), pause_ms);
+    it.add([HealDisk(other, it.shards[other as usize]), Start(other)], 2_000);
+    it.add(
+        [HealDisk(node, it.shards[node as usize]), it.drive(node, DriveEvent::Return), Start(node)],
+        0,
+    );
 }
 
 /// The empty drive meets only a replica that has missed deletes.

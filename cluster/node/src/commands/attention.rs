@@ -72,6 +72,7 @@ fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
         | Fault::DiskLow
         | Fault::ClockWrong
         | Fault::Stopping
+        | Fault::RebuildPending
         | Fault::NoMetadata => {
             return None;
         }
@@ -96,7 +97,7 @@ fn of_node(
     let awaited = incomplete
         .and_then(|it| others.clone().find(|other| drives::needs_failed_drive(it, other.1)));
     let shown = faults.iter().filter(|fault| match fault {
-        Fault::Incomplete => !is_stuck && awaited.is_none(),
+        Fault::Incomplete => !is_stuck && awaited.is_none() && !faults.contains(Fault::DiskFailed),
         // Nothing can be rebuilt on a failed disk.
         Fault::Damaged => !faults.contains(Fault::DiskFailed),
         // Its remedy is for a full disk.
@@ -149,7 +150,9 @@ fn of_node(
             _ => "is full, new data is refused",
         };
         let remedy = format!("delete data, free space, or add a node: {ADD_NODE}");
-        let fullest = details.and_then(|it| it.drives.iter().min_by_key(|drive| drive.free_bytes));
+        let fullest = details.and_then(|it| {
+            it.drives.iter().filter(|drive| !drive.has_failed).min_by_key(|drive| drive.free_bytes)
+        });
         let disk =
             fullest.map_or("disk".to_owned(), |it| format!("drive {}", it.dir.escape_debug()));
         found.push(Attention::new(format!("the {disk} of node {id} {what}"), remedy));

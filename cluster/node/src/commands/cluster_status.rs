@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
+use annulus_cluster::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::commands::recovery::Membership;
@@ -78,6 +79,9 @@ pub struct NodeDetails {
     /// The quorum that stopping it would break; absent if it can be stopped safely.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_blocker: Option<String>,
+    /// Some partitions cannot move until it works again or is removed; absent otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub blocks_moves: bool,
     /// An address that accepts connections until its process exits after `members.stop`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_address: Option<String>,
@@ -250,6 +254,15 @@ impl ClusterStatus {
             } else if condition.reach == Reach::Slow && row.state() != NodeState::Starting {
                 (row.state, details.faults) = ("slow".to_owned(), condition.faults);
             }
+        }
+    }
+
+    /// Records the nodes that moves wait for, and withdraws the estimate if the moves cannot end. It needs the assessment.
+    pub(crate) fn set_move_blockers(&mut self, nodes: &BTreeSet<NodeId>) {
+        nodes.iter().for_each(|node| self.details.entry(node.0).or_default().blocks_moves = true);
+        let lacks_quorum = self.health.as_ref().is_some_and(|it| !it.metadata_quorum);
+        if !nodes.is_empty() || lacks_quorum || self.are_moves_paused() {
+            self.reply.moves.seconds_left = None;
         }
     }
 

@@ -12,6 +12,7 @@ use annulus_cluster::rebalance::MemberState;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::model::PlacementGroup;
 
+use crate::health::is_replaced;
 use crate::metadata::namespaces::{Mode, Refusal, Schema};
 
 /// Part of the refusal of `check_removal`.
@@ -79,11 +80,6 @@ pub(crate) fn check_concurrent_removal(schema: &Schema, node: NodeId) -> Result<
     let topology = Topology::of_map(node, map, schema.placement_groups())
         .map_err(|why| Refusal::State(format!("cannot replace node {node}: {why:?}")))?;
     check_removal(schema, &topology, &[node.0], &BTreeSet::new())
-}
-
-/// Whether the node is being removed by force.
-pub(crate) fn is_replaced(schema: &Schema, node: NodeId) -> bool {
-    schema.map().and_then(|map| map.member(node)).is_some_and(|it| it.state == MemberState::Dead)
 }
 
 fn list<'a>(nodes: impl IntoIterator<Item = &'a u32>) -> String {

@@ -206,9 +206,24 @@ pub struct SlowLog {
     /// After a merge, the newest comes first.
     #[serde(skip)]
     pub(crate) newest: Vec<NewestRequest>,
+    /// The requests and that work by drive; empty unless the node has several.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) drives: BTreeMap<String, LatencyProfile>,
 }
 
 impl SlowLog {
+    /// The log of a shard, with the name of its drive if the node has several.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_drive(mut self, dir: Option<String>) -> SlowLog {
+        if let Some(dir) = dir {
+            let profile = self.drives.entry(dir).or_default();
+            add_profile(profile, &self.clients);
+            add_profile(profile, &self.served);
+        }
+        self
+    }
+
     pub(crate) fn note_step_cpu(&mut self, task: String, cpu_us: u64) {
         let longest = self.step_cpu_us_max.entry(task).or_default();
         *longest = cpu_us.max(*longest);
@@ -224,6 +239,9 @@ impl SlowLog {
             add_profile(&mut self.clients, &other.clients);
             add_profile(&mut self.reads, &other.reads);
             add_profile(&mut self.served, &other.served);
+            for (dir, profile) in &other.drives {
+                add_profile(self.drives.entry(dir.clone()).or_default(), profile);
+            }
             self.add_rows(other);
         }
         self.newest.sort_by_key(|it| Reverse(it.id));

@@ -132,7 +132,7 @@ pub struct MovesRow {
     pub partitions_moved: usize,
     /// Partitions moved per second; null until one has.
     pub partitions_per_second: Option<f64>,
-    /// Estimated time for the rest, in seconds.
+    /// Estimated time for the rest, in seconds; null while the moves are blocked.
     pub seconds_left: Option<u64>,
 }
 
@@ -146,7 +146,9 @@ impl MovesRow {
             partitions_moved: progress.moved,
             partitions_per_second: nanos
                 .map(|(taken, _)| progress.moved as f64 * 1e9 / taken.max(1) as f64),
-            seconds_left: nanos.map(|(_, left)| left.div_ceil(1_000_000_000)),
+            seconds_left: nanos
+                .filter(|_| !progress.is_stalled(now))
+                .map(|(_, left)| left.div_ceil(1_000_000_000)),
         }
     }
 }

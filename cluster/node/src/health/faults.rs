@@ -49,6 +49,8 @@ pub enum Fault {
     DiskSlow = 15,
     /// A drive is empty, and no other replica has some of its partitions. It stays empty until an operator accepts that.
     ReplicasLost = 16,
+    /// The node will rebuild the shards of its failed drives on the others, so the cluster does not remove it.
+    RebuildPending = 17,
 }
 
 /// The token space of a placement group is divided into this many *slices*. The shards of 2, 3, 4, 6, 8 or 12 equal
@@ -110,6 +112,7 @@ impl Fault {
         Fault::MetadataOutdated,
         Fault::DiskSlow,
         Fault::ReplicasLost,
+        Fault::RebuildPending,
     ];
 
     /// The name in JSON and in the metrics.
@@ -133,6 +136,7 @@ impl Fault {
             Fault::MetadataOutdated => "metadata_outdated",
             Fault::DiskSlow => "disk_slow",
             Fault::ReplicasLost => "replicas_lost",
+            Fault::RebuildPending => "rebuild_pending",
         }
     }
 
@@ -157,13 +161,14 @@ impl Fault {
             Fault::MetadataOutdated => "outdated metadata that it cannot replace",
             Fault::DiskSlow => "a slow disk",
             Fault::ReplicasLost => "an empty drive with partitions that no other node has",
+            Fault::RebuildPending => "shards to rebuild on its other drives",
         }
     }
 
     /// Whether the fault makes the cluster degraded. Most nodes never need a metadata vote, and a slow disk still
     /// counts for every quorum.
     pub(super) fn degrades(self) -> bool {
-        !matches!(self, Fault::NoMetadata | Fault::DiskSlow)
+        !matches!(self, Fault::NoMetadata | Fault::DiskSlow | Fault::RebuildPending)
     }
 
     /// Whether quorums of the node's partitions must be able to do without it.
@@ -282,6 +287,7 @@ impl Faults {
             Fault::Incomplete,
             Fault::MajorityLost,
             Fault::ReplicasLost,
+            Fault::RebuildPending,
         ];
         faults.into_iter().fold(self, Faults::without)
     }

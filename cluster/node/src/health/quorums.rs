@@ -16,8 +16,8 @@ use annulus_cluster::{NodeId, Topology};
 use annulus_engine::model::{PartitionId, PlacementGroup};
 
 use crate::health::abilities::{
-    self, Abilities, HAS_SPACE, INTACT, PRESENT, READS, RELIABLE, SCANS, UNIMPAIRED, VOTES_ON_KEYS,
-    VOTES_ON_METADATA, WORKS, WRITES, only_if,
+    self, Abilities, HAS_SPACE, INTACT, PRESENT, READS, RELIABLE, SCANS, STAMPS, UNIMPAIRED,
+    VOTES_ON_KEYS, VOTES_ON_METADATA, WORKS, WRITES, only_if,
 };
 use crate::health::faults::SLICES;
 use crate::health::{Fault, Impairment, Member, describe_all, list};
@@ -180,7 +180,10 @@ impl<'a> Quorums<'a> {
             // While a partition moves, only linearizable reads involve both sets.
             let read_from = if rules.is_linearizable { written } else { &written[..1] };
             let is_readable = read.is_met(read_from, &[], &self.live_dcs);
-            let is_writable = write.is_met(written, &barred, &self.live_dcs);
+            // Only a replica proposes a linearizable write, whereas any node can coordinate another one.
+            let coordinators = if rules.is_linearizable { &written[0] } else { &self.nodes };
+            let is_writable = write.is_met(written, &barred, &self.live_dcs)
+                && coordinators.iter().any(|it| it.can(WRITES | STAMPS));
             // While disks are full, reads still succeed, and deletes free space.
             let here = [self.own_dc];
             let is_served_here = (is_readable && is_writable)

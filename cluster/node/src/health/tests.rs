@@ -5,6 +5,7 @@ use annulus_cluster::{NodeInfo, Weight};
 
 use super::HealthState::{Degraded, Healthy, Unavailable};
 use super::*;
+use crate::lifecycle::{ClusterObservation, Observation, Phase, Readiness, Unready, Waits};
 use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::{Availability, Level, Mode, Settings};
 
@@ -55,10 +56,14 @@ impl Cluster {
         self
     }
 
+    fn topology(&self) -> Topology {
+        Topology::of_map(NodeId(1), self.schema.map().unwrap(), self.schema.placement_groups())
+            .unwrap()
+    }
+
     /// As node 1 sees it.
     fn assess(&self) -> Assessment {
-        let (map, groups) = (self.schema.map().unwrap(), self.schema.placement_groups());
-        assess(&Topology::of_map(NodeId(1), map, groups).unwrap(), &self.schema, &self.nodes)
+        assess(&self.topology(), &self.schema, &self.nodes)
     }
 
     fn state_of(&self, name: &str) -> HealthState {
@@ -208,7 +213,7 @@ fn scans_do_not_count_fallback_replicas() {
     let health = Cluster::new(5).down(&[4, 5]).assess().health;
     assert!(health.namespaces[0].partitions_unscannable > 0, "{health}");
     assert!(health.to_string().contains("no quorum to scan or export"), "{health}");
-    assert!(!health.to_string().contains("requests succeed"), "{health}");
+    assert!(!health.to_string().contains("fewer working replicas"), "{health}");
 }
 
 #[test]
@@ -313,4 +318,64 @@ fn damaged_replica_does_not_complete_a_read_quorum() {
     let found = damaged().down(&[3]).assess();
     assert!(found.health.state == Unavailable && found.can_serve, "{found:?}");
     assert!(found.health.to_string().contains("damaged ranges can fail"), "{found:?}");
+}
+
+#[test]
+fn writes_need_a_node_with_a_correct_clock() {
+    let cluster = Cluster::new(2).faulty(1, Fault::ClockWrong);
+    assert_eq!(cluster.state_of("default"), Degraded);
+    assert_eq!(cluster.faulty(2, Fault::ClockWrong).state_of("default"), Unavailable);
+}
+
+#[test]
+fn moves_wait_for_broken_replicas_unless_those_are_removed() {
+    let blockers = |mut cluster: Cluster, change: fn(&mut ClusterMap)| {
+        let mut map = cluster.schema.map().unwrap().clone();
+        change(&mut map);
+        cluster.schema.set_map(map);
+        Vec::from_iter(
+            moves::blockers(&cluster.topology(), &cluster.schema, &cluster.nodes)
+                .iter()
+                .map(|it| it.0),
+        )
+    };
+    let leave = |map: &mut ClusterMap| map.leave(NodeId(4), 3).unwrap();
+    assert_eq!(blockers(Cluster::new(4).down(&[2]).faulty(4, Fault::DiskFailed), leave), [2, 4]);
+    assert_eq!(
+        blockers(Cluster::new(4).faulty(3, Fault::DiskFull).faulty(4, Fault::DiskFull), leave),
+        [3]
+    );
+    assert!(blockers(Cluster::new(4).down(&[4]), |_| {}).is_empty());
+    assert!(
+        blockers(Cluster::new(4).down(&[4]), |map| map.replace(NodeId(4), 3).unwrap()).is_empty()
+    );
+}
+
+#[test]
+fn readiness_waits_only_for_damage_from_the_start_that_others_can_repair() {
+    let obstacle = |readiness: &Readiness, cluster: Cluster| {
+        let (topology, assessment, Cluster { schema, nodes }) =
+            (&cluster.topology(), &cluster.assess(), &cluster);
+        let node = Observation {
+            phase: Phase::Serving,
+            shards: Vec::new(),
+            drives: Vec::new(),
+            metadata_faults: nodes[0].faults,
+            clock_off_us: 0,
+            has_other_members: true,
+        };
+        let waits = Waits { serving: std::time::Duration::from_secs(100), ..Waits::default() };
+        readiness.obstacle(
+            &node,
+            Some(ClusterObservation { topology, schema, nodes, assessment }),
+            waits,
+        )
+    };
+    let damaged = || Cluster::new(3).faulty(1, Fault::Damaged);
+    for later in [Cluster::new(3), damaged().down(&[2]), damaged().faulty(2, Fault::Damaged)] {
+        let readiness = Readiness::default();
+        assert_eq!(obstacle(&readiness, damaged()), Some(Unready::Rebuilding));
+        assert_eq!(obstacle(&readiness, later), None);
+        assert_eq!(obstacle(&readiness, damaged()), None);
+    }
 }

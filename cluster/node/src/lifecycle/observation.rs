@@ -23,7 +23,7 @@ pub struct Observation {
     pub phase: Phase,
     /// By shard number.
     pub shards: Vec<ShardObservation>,
-    /// The drive of shard 0 comes first.
+    /// A shard that stands in for one of a missing drive belongs to that drive and to the one that contains it.
     pub drives: Vec<DriveObservation>,
     /// The faults of its membership and its metadata.
     pub metadata_faults: Faults,
@@ -85,16 +85,28 @@ impl Observation {
     /// Whether a drive still works, and other nodes can serve the shards of the rest.
     #[must_use]
     pub fn tolerates_failed_drives(&self) -> bool {
-        self.has_other_members && self.drives.iter().any(|drive| !self.has_failed(drive))
+        self.has_other_members
+            && self.drives.iter().any(|drive| !drive.shards.is_empty() && !self.has_failed(drive))
+    }
+
+    /// The shards of the drives that complete no writes.
+    #[must_use]
+    pub fn failed_shards(&self) -> Vec<u32> {
+        self.drives
+            .iter()
+            .filter(|it| self.has_failed(it))
+            .flat_map(|it| &it.shards)
+            .copied()
+            .collect()
     }
 
     /// The faults of each shard and its drive. Empty unless the node has several drives.
     fn faults_by_shard(&self) -> Vec<Faults> {
         let of_shard = |(number, shard): (u32, &ShardObservation)| {
-            let drive = self.drives.iter().find(|it| it.shards.contains(&number));
-            shard.faults
-                | Faults::of_disk_level(shard.disk_level)
-                | drive.map(|it| it.faults).unwrap_or_default()
+            let drives = self.drives.iter().filter(|it| it.shards.contains(&number));
+            drives.fold(shard.faults | Faults::of_disk_level(shard.disk_level), |all, it| {
+                all | it.faults
+            })
         };
         (0..).zip(&self.shards).take_while(|_| self.drives.len() > 1).map(of_shard).collect()
     }

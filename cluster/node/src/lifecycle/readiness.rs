@@ -22,6 +22,8 @@ use crate::units::off_by;
 const CONNECTING_MAX: Duration = Duration::from_secs(10);
 /// The longest wait for votes while all members are reachable. A move or a rebuild of much data takes longer.
 const VOTES_MAX: Duration = Duration::from_secs(60);
+/// The longest wait for the rebuild of damage with which the node has started.
+const REBUILD_MAX: Duration = Duration::from_secs(1_800);
 
 /// Why a node is not ready. A full disk is no reason: the node serves reads and deletes, and forwards other writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -52,6 +54,8 @@ pub enum Unready {
     Partitions,
     #[error("waiting for the archive to include this node")]
     Archive,
+    #[error("rebuilding damaged data from the other nodes")]
+    Rebuilding,
 }
 
 /// The cluster as shard 0 has last seen it: the arguments and the result of [`crate::health::assess`].
@@ -81,6 +85,7 @@ pub struct Waits {
 pub struct Readiness {
     has_reached_all: AtomicBool,
     has_awaited_votes: AtomicBool,
+    has_awaited_rebuild: AtomicBool,
 }
 
 impl Readiness {
@@ -122,11 +127,18 @@ impl Readiness {
             self.has_awaited_votes.fetch_or(missing.is_none(), Ordering::Relaxed);
             missing
         };
+        let awaited_rebuild = || {
+            let is_waiting =
+                waits.serving < REBUILD_MAX && cluster.is_some_and(|it| is_rebuilding(faults, it));
+            let has_ended = self.has_awaited_rebuild.fetch_or(!is_waiting, Ordering::Relaxed);
+            (is_waiting && !has_ended).then_some(Unready::Rebuilding)
+        };
         reasons
             .into_iter()
             .flatten()
             .next()
             .or_else(awaited_vote)
+            .or_else(awaited_rebuild)
             .or(waits.awaits_archive.then_some(Unready::Archive))
     }
 }
@@ -141,6 +153,21 @@ fn votes_max(cluster: ClusterObservation<'_>) -> Duration {
         true => CONNECTING_MAX,
         false => VOTES_MAX,
     }
+}
+
+/// Whether the node has damage that other nodes can repair, and all of them can take its clients meanwhile.
+fn is_rebuilding(faults: Faults, cluster: ClusterObservation<'_>) -> bool {
+    let works = |it: &NodeCondition| {
+        it.reach != Reach::Unreachable
+            && it.faults.breakdown().is_none()
+            && !it.faults.may_have_lost_data()
+    };
+    faults.contains(Fault::Damaged)
+        && faults.stores_data()
+        && !faults.contains(Fault::MajorityLost)
+        && !cluster.topology.is_alone()
+        && cluster.schema.iter().all(|it| it.n > 1)
+        && cluster.nodes.iter().filter(|it| it.node != cluster.topology.own()).all(works)
 }
 
 fn missing_vote(

@@ -14,7 +14,7 @@ pub struct DriveStatus {
     pub shards: Vec<u32>,
     /// Free space of its file system.
     pub free_bytes: u64,
-    /// Size of its file system.
+    /// Size of its file system; 0 if the node has started without the drive.
     pub total_bytes: u64,
     /// Whether writes fail or do not complete.
     #[serde(rename = "failed")]

@@ -16,7 +16,7 @@ use annulus_node::internal::{Lineage, Provenance, ShardDirectory, Stage};
 
 use crate::error::NodeError;
 use crate::layout::dir_name;
-use crate::node::drive_table::{self, DriveTable};
+use crate::node::drive_table::{self, DriveTable, ShardEntry};
 use crate::node::replacement;
 use crate::start::{directory, first_start, recycle, survey};
 
@@ -26,6 +26,16 @@ pub(super) struct Inventory<'a> {
     pub(super) shards: Vec<Option<FoundShard>>,
     /// The newest table; empty if there is none.
     pub(super) table: DriveTable,
+    /// The substitutes that are no longer needed. They are not among `shards`.
+    pub(super) obsolete: Vec<FoundShard>,
+}
+
+/// What one directory contains.
+#[derive(Default)]
+pub(super) struct DriveContent {
+    pub(super) shards: Vec<FoundShard>,
+    /// Its own table; empty if it has none, or no shard.
+    pub(super) table: DriveTable,
 }
 
 #[derive(Clone, Copy)]
@@ -34,11 +44,55 @@ pub(super) struct FoundShard {
     pub(super) location: usize,
     pub(super) identity: Identity,
     pub(super) directory: ShardDirectory,
+    /// Whether its own drive proves that it is a substitute, and so has stored nothing.
+    pub(super) is_substitute: bool,
+}
+
+impl DriveContent {
+    pub(super) fn read(location: usize, dir: &Path) -> Result<DriveContent, NodeError> {
+        let failed = |source| NodeError::Drive { dir: dir.to_owned(), source };
+        let identities = identities_in(dir).map_err(failed)?;
+        if identities.is_empty() {
+            return Ok(DriveContent::default());
+        }
+        let table =
+            DriveTable::load(dir).map_err(|error| failed(about(drive_table::FILE_NAME, &error)))?;
+        let (mut table, mut shards) = (table.unwrap_or_default(), Vec::new());
+        if replacement::read(dir)? != Stage::Unconfirmed {
+            table.shards.iter_mut().for_each(|it| it.lineage = it.lineage.without_original());
+        }
+        for identity in identities {
+            let (number, created_us) = (identity.shard as usize, identity.created.0);
+            let boot_epoch = survey::read_boot_epoch(&dir.join(dir_name(number)))?.unwrap_or(0);
+            let entry =
+                table.shards.get(number).filter(|it| it.lineage.current.created_us == created_us);
+            let is_substitute = entry.is_some_and(|it| it.awaited_drive().is_some());
+            let directory = ShardDirectory { created_us, boot_epoch };
+            shards.push(FoundShard { location, identity, directory, is_substitute });
+        }
+        Ok(DriveContent { shards, table })
+    }
+}
+
+impl FoundShard {
+    pub(super) fn path(&self, dirs: &[PathBuf]) -> PathBuf {
+        dirs[self.location].join(dir_name(self.identity.shard as usize))
+    }
+
+    pub(super) fn provenance(&self, table: &DriveTable) -> Provenance {
+        let entry = table.shards.get(self.identity.shard as usize);
+        entry.map_or(Provenance::Current, |it| it.lineage.provenance(self.directory))
+    }
 }
 
 impl<'a> Inventory<'a> {
     pub(super) fn read(dirs: &'a [PathBuf]) -> Result<Inventory<'a>, NodeError> {
-        let mut inventory = Inventory { dirs, shards: Vec::new(), table: DriveTable::default() };
+        let mut inventory = Inventory {
+            dirs,
+            shards: Vec::new(),
+            table: DriveTable::default(),
+            obsolete: Vec::new(),
+        };
         check_overlap(dirs)?;
         let is_being_emptied = |dir: &PathBuf| matches!(recycle::interrupted(dir), Ok(Some(_)));
         if matches!(dirs, [only] if is_whole_node(only)) || dirs.iter().any(is_being_emptied) {
@@ -46,40 +100,31 @@ impl<'a> Inventory<'a> {
         }
         let mut found = Vec::new();
         for (location, dir) in dirs.iter().enumerate() {
-            let failed = |source| NodeError::Drive { dir: dir.clone(), source };
-            let identities = identities_in(dir).map_err(failed)?;
-            if identities.is_empty() {
+            let DriveContent { shards, table } = DriveContent::read(location, dir)?;
+            if shards.is_empty() {
                 if let Mount::Missing(point) = mount_of(dir) {
                     return Err(NodeError::NotMounted { dir: dir.clone(), point });
                 }
                 if !dir.join(drive_table::FILE_NAME).exists() {
                     survey::refuse_foreign(dir)?;
                 }
-                continue;
             }
-            let table = DriveTable::load(dir)
-                .map_err(|error| failed(about(drive_table::FILE_NAME, &error)))?;
-            if let Some(newer) = table.filter(|it| it.generation > inventory.table.generation) {
-                inventory.table = newer;
-                if replacement::read(dir)? != Stage::Unconfirmed {
-                    inventory
-                        .table
-                        .shards
-                        .iter_mut()
-                        .for_each(|it| it.lineage = it.lineage.without_original());
-                }
+            if table.generation > inventory.table.generation {
+                inventory.table = table;
             }
-            for identity in identities {
-                let boot_epoch =
-                    survey::read_boot_epoch(&dir.join(dir_name(identity.shard as usize)))?;
-                let directory = ShardDirectory {
-                    created_us: identity.created.0,
-                    boot_epoch: boot_epoch.unwrap_or(0),
-                };
-                found.push(FoundShard { location, identity, directory });
+            found.extend(shards);
+        }
+        let (obsolete, kept): (Vec<_>, Vec<_>) =
+            found.iter().copied().partition(|it| inventory.is_obsolete(it, &found));
+        inventory.check_owner(&found)?;
+        inventory.add(&kept)?;
+        inventory.obsolete = obsolete;
+        // Without its substitute, a shard is missing from its own drive again.
+        for (entry, shard) in inventory.table.shards.iter_mut().zip(&inventory.shards) {
+            if let Some(home) = entry.awaited_drive().filter(|_| shard.is_none()).cloned() {
+                (entry.place, entry.home, entry.is_pending) = (home, None, false);
             }
         }
-        inventory.add(&found)?;
         Ok(inventory)
     }
 
@@ -126,17 +171,62 @@ impl<'a> Inventory<'a> {
         Ok(())
     }
 
-    fn add(&mut self, found: &[FoundShard]) -> Result<(), NodeError> {
-        let (dirs, Some(first)) = (self.dirs, found.first()) else { return Ok(()) };
-        let path = |it: &FoundShard| dirs[it.location].join(dir_name(it.identity.shard as usize));
+    /// The entry of a shard that was found.
+    pub(super) fn entry_of(&self, shard: &FoundShard) -> ShardEntry {
+        let home = self
+            .table
+            .shards
+            .get(shard.identity.shard as usize)
+            .and_then(ShardEntry::awaited_drive)
+            .cloned();
+        ShardEntry {
+            home,
+            ..ShardEntry::new(
+                &self.dirs[shard.location],
+                self.lineage_of(shard).with_found(shard.directory),
+            )
+        }
+    }
+
+    /// Whether the shard is a substitute that was replaced, or whose original or drive is present.
+    fn is_obsolete(&self, shard: &FoundShard, all: &[FoundShard]) -> bool {
+        let number = shard.identity.shard;
+        let Some(entry) = self.table.shards.get(number as usize).filter(|_| shard.is_substitute)
+        else {
+            return false;
+        };
+        let is_original = |it: &FoundShard| {
+            it.identity.shard == number && it.provenance(&self.table) == Provenance::Returned
+        };
+        match shard.provenance(&self.table) {
+            Provenance::Outdated => shard.directory.created_us != entry.lineage.current.created_us,
+            Provenance::Returned => false,
+            Provenance::Current => {
+                all.iter().any(is_original)
+                    || entry
+                        .awaited_drive()
+                        .is_some_and(|home| self.dirs.iter().any(|dir| home.is_at(dir)))
+            }
+        }
+    }
+
+    fn check_owner(&self, found: &[FoundShard]) -> Result<(), NodeError> {
+        let Some(first) = found.first() else { return Ok(()) };
+        let path = |it: &FoundShard| it.path(self.dirs);
         let node = |it: &Identity| (it.cluster, it.node, it.shard_count);
         if let Some(other) = found.iter().find(|it| node(&it.identity) != node(&first.identity)) {
             return Err(NodeError::MixedDrives(path(first), path(other)));
         }
+        Ok(())
+    }
+
+    fn add(&mut self, found: &[FoundShard]) -> Result<(), NodeError> {
+        let (dirs, Some(first)) = (self.dirs, found.first()) else { return Ok(()) };
+        let path = |it: &FoundShard| it.path(dirs);
         self.shards = vec![None; first.identity.shard_count as usize];
         for shard in found {
             let number = shard.identity.shard;
-            if self.lineage_of(shard).provenance(shard.directory) == Provenance::Outdated {
+            if shard.provenance(&self.table) == Provenance::Outdated {
                 return Err(NodeError::OutdatedShard(path(shard)));
             }
             if let Some(twin) = self.shards[number as usize].replace(*shard) {

@@ -19,8 +19,10 @@ use annulus_node::metadata::namespaces::Schema;
 
 use crate::error::NodeError;
 use crate::layout::dir_name;
-use crate::node::drive_table::{self, ShardEntry};
+use crate::node::Node;
+use crate::node::drive_table::{self, DriveLocation, ShardEntry};
 use crate::node::replacement;
+use crate::node::skipped::SkippedDrive;
 use crate::start::directory;
 use crate::start::drives::assignment::Volumes;
 use crate::start::drives::inventory::Inventory;
@@ -29,9 +31,11 @@ use crate::start::drives::{copies, placeholders};
 /// The location of each shard or its successor. `None` for a shard that a first start has not created yet.
 ///
 /// Without `--accept-loss`, a shard counts as lost only if a new drive has taken the place of its own, and other nodes
-/// have all its keys. Any other absence may be a mistake in the mounts or in `data-dir`.
+/// have all its keys. Any other absence may be a mistake in the mounts or in `data-dir`. The shards of `skipped` drives
+/// get substitutes on the drives in use.
 pub(super) fn locations(
     found: &Inventory<'_>,
+    skipped: &[SkippedDrive],
     config: &Config,
 ) -> Result<Vec<Option<usize>>, NodeError> {
     let (mut locations, missing) = (found.locations(), missing_shards(found));
@@ -49,8 +53,10 @@ pub(super) fn locations(
             "the node then loses the keys of those shards, because it has no other replica".into(),
         ),
     };
-    let volumes = Volumes::read(found.dirs)?;
-    for shard in missing.iter().map(|it| *it as usize) {
+    let mut volumes = Volumes::read(found.dirs)?;
+    for shard in
+        missing.iter().map(|it| *it as usize).filter(|it| home_of(found, skipped, *it).is_none())
+    {
         let entry = found.table.shards.get(shard);
         locations[shard] = entry.and_then(|entry| same_place(found, entry));
         let is_replaced = entry.zip(locations[shard]).is_some_and(|(entry, location)| {
@@ -65,6 +71,12 @@ pub(super) fn locations(
             return Err(NodeError::MissingShards { shards, dirs, consequence });
         }
     }
+    // An unused directory may be the mount point of a volume that is not mounted.
+    for (index, space) in volumes.spaces.iter_mut().enumerate() {
+        if !config.accept_loss && !locations.contains(&Some(index)) {
+            space.total = 0;
+        }
+    }
     Ok(volumes.assign(&locations, |_, _| false).into_iter().map(Some).collect())
 }
 
@@ -72,10 +84,11 @@ pub(super) fn locations(
 pub(super) async fn replace_shards(
     found: &Inventory<'_>,
     locations: &[Option<usize>],
-    config: &Config,
+    node: &Node,
     disk: &RingDisk,
     now: WallMicros,
 ) -> Result<(), NodeError> {
+    let config = node.config();
     let (primary, missing) = (&config.data_dir, missing_shards(found));
     let Some(survivor) = found.identity().filter(|_| !missing.is_empty()) else { return Ok(()) };
     if now <= survivor.created
@@ -107,14 +120,15 @@ pub(super) async fn replace_shards(
     let dirs: Vec<&Path> = locations.iter().flatten().map(|it| &*found.dirs[*it]).collect();
     let entries =
         dirs.iter().zip(&found.shards).enumerate().map(|(number, (dir, shard))| match shard {
-            Some(shard) => ShardEntry::new(dir, found.lineage_of(shard)),
+            Some(shard) => found.entry_of(shard),
             None => {
                 let lineage = found
                     .table
                     .shards
                     .get(number)
                     .map_or(Lineage::new(now.0), |it| it.lineage.with_successor(now.0));
-                ShardEntry { is_pending: true, ..ShardEntry::new(dir, lineage) }
+                let home = home_of(found, &node.skipped.drives, number).cloned();
+                ShardEntry { is_pending: true, home, ..ShardEntry::new(dir, lineage) }
             }
         });
     let table = found.table.with_shards(entries.collect());
@@ -144,10 +158,19 @@ pub(super) fn cluster_schema(found: &Inventory<'_>, config: &Config) -> Option<S
 
 /// The listed directory that has the path and the mount point of this entry.
 fn same_place(found: &Inventory<'_>, entry: &ShardEntry) -> Option<usize> {
-    let mut listed = found.dirs.iter().map(|dir| ShardEntry::new(dir, entry.lineage));
-    listed.position(|it| {
-        Path::new(&it.dir) == Path::new(&entry.dir) && it.mount_point == entry.mount_point
+    found.dirs.iter().position(|dir| {
+        entry.place.is_at(dir) && DriveLocation::of(dir).mount_point == entry.place.mount_point
     })
+}
+
+/// The skipped drive that has this missing shard, if there is one.
+fn home_of<'a>(
+    found: &'a Inventory<'_>,
+    skipped: &[SkippedDrive],
+    shard: usize,
+) -> Option<&'a DriveLocation> {
+    let place = &found.table.shards.get(shard)?.place;
+    skipped.iter().any(|it| place.is_at(&it.dir)).then_some(place)
 }
 
 /// Whether the directory is on a volume that the node has never used.
@@ -158,7 +181,7 @@ fn is_new_drive(
     location: usize,
 ) -> bool {
     let used: Vec<usize> = found.locations().into_iter().flatten().collect();
-    entry.mount_point != "/"
+    entry.place.mount_point != "/"
         && volumes.shards_beside(location, &used) == 0
         && !found.dirs[location].join(drive_table::FILE_NAME).exists()
 // An incomplete copy of a shard may lack its identity.
@@ -169,7 +192,7 @@ fn is_new_drive(
 fn describe(found: &Inventory<'_>, shards: &[u32]) -> String {
     let mut by_dir: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for shard in shards.iter().map(|it| *it as usize) {
-        let dir = found.table.shards.get(shard).map(|it| format!(" of {}", it.dir));
+        let dir = found.table.shards.get(shard).map(|it| format!(" of {}", it.place.dir));
         by_dir.entry(dir.unwrap_or_default()).or_default().push(dir_name(shard));
     }
     let parts: Vec<String> = by_dir.iter().map(|(dir, names)| names.join(", ") + dir).collect();

@@ -21,6 +21,22 @@ pub(super) fn of_failed<'a>(
     others: impl Iterator<Item = (&'a u32, &'a NodeDetails)> + Clone,
 ) -> Vec<Attention> {
     let advise = |drive: &DriveStatus| {
+        let dir = drive.dir.escape_debug();
+        if drive.shards.is_empty() && drive.total_bytes == 0 {
+            return Attention::new(
+                format!("node {id} no longer uses its drive {dir}"),
+                "its shards are on the other drives now. Stop the node, and either remove the drive from data-dir, or \
+                 mount an empty drive in its place and move shard directories to it",
+            );
+        }
+        let outlook = match node.faults.contains(Fault::RebuildPending)
+            && others.clone().all(|(_, it)| !it.faults.may_have_lost_data())
+        {
+            true => {
+                ". Otherwise the node rebuilds those shards on its other drives after `replace-after`"
+            }
+            false => "",
+        };
         let own = slices(node, |it| it.dir == drive.dir && it.has_failed);
         let twin =
             others.clone().find(|(_, other)| overlap(&own, &slices(other, |it| it.has_failed)));
@@ -32,10 +48,10 @@ pub(super) fn of_failed<'a>(
         });
         let when = time_to_drain(node, others.clone().map(|(_, other)| other));
         Attention::new(
-            format!("node {id} cannot write to its drive {}", drive.dir.escape_debug()),
+            format!("node {id} cannot write to its drive {dir}"),
             format!(
                 "{warning}if the drive is broken, run `annulus drain {id} --for 2h`{when}, mount an empty drive in \
-                 its place, and start the node"
+                 its place, and start the node{outlook}"
             ),
         )
     };

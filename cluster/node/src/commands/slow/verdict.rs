@@ -127,7 +127,11 @@ impl TailVerdict {
             }
         }
         let total_nanos: f64 = blame.nanos.values().sum();
-        let ((node, cause), nanos) = blame.nanos.into_iter().max_by(|a, b| a.1.total_cmp(&b.1))?;
+        let (&(node, cause), &nanos) = blame.nanos.iter().max_by(|a, b| a.1.total_cmp(b.1))?;
+        let drive = blame
+            .drive(node, cause)
+            .map(|it| format!(", mostly on its drive {}", it.escape_debug()))
+            .unwrap_or_default();
         let (share, (name, what, advice)) = (nanos / total_nanos, describe(cause, node));
         let advice = match typical_nanos <= FAST_NANOS {
             true => "The tail is below 1 ms. If clients see more, check them and the network.",
@@ -140,7 +144,7 @@ impl TailVerdict {
             node,
             share,
             summary: format!(
-                "{:.0}% of the time above {} is {what}.",
+                "{:.0}% of the time above {} is {what}{drive}.",
                 100.0 * share,
                 tail.percentile_name()
             ),
@@ -150,6 +154,19 @@ impl TailVerdict {
 }
 
 impl<'a> Blame<'a> {
+    /// The drive that has caused over three quarters of the node's long waits of this kind.
+    fn drive(&self, node: u32, cause: Cause<'_>) -> Option<&'a str> {
+        let Cause::Stage(stage @ (Stage::Disk | Stage::LogSync | Stage::Throttle)) = cause else {
+            return None;
+        };
+        let drives = &self.nodes.iter().find(|it| it.node == node)?.drives;
+        let nanos = |it: &LatencyProfile| {
+            sum_from(it, self.relevant_nanos).stages.get(&stage).map_or(0.0, |it| *it as f64)
+        };
+        let total: f64 = drives.values().map(nanos).sum();
+        drives.iter().find(|(_, it)| nanos(it) > 0.75 * total).map(|(dir, _)| dir.as_str())
+    }
+
     /// Blames `part` of the time that these requests of `node` have taken.
     fn divide(&mut self, node: u32, requests: &LatencyBucket, part: f64, hops: u32) {
         for (stage, nanos) in &requests.stages {
@@ -288,5 +305,30 @@ fn describe_stall(cause: StallCause) -> (&'static str, &'static str) {
             "pauses of the process of",
             "Look for a stop signal, a debugger, a frozen container or a suspended virtual machine.",
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn verdict_names_a_drive_only_if_it_stands_out() {
+        let summary = |sync_ms: [u64; 2]| {
+            let shards = ["/a", "/b"].into_iter().zip(sync_ms).map(|(dir, ms)| {
+                let stages = [(Stage::LogSync, 100 * ms * 1_000_000)].into();
+                let clients = [(
+                    ms * 1_000_000,
+                    LatencyBucket { count: 100, stages, ..LatencyBucket::default() },
+                )]
+                .into();
+                SlowLog { clients, ..SlowLog::default() }.on_drive(Some(dir.to_owned()))
+            });
+            TailVerdict::of(&[SlowLog::default().merge(shards.collect(), 1)], Tail::All)
+                .unwrap()
+                .summary
+        };
+        assert!(summary([1, 50]).ends_with("log syncs on node 0, mostly on its drive /b."));
+        assert!(summary([40, 50]).ends_with("log syncs on node 0."));
     }
 }

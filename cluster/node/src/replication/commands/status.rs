@@ -22,6 +22,7 @@ use crate::context::Context;
 use crate::context::admin::AdminJob;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
+use crate::health::moves::blockers;
 use crate::health::{Reach, assess};
 use crate::replication::commands::{Commands, to_json};
 use crate::replication::membership::conditions;
@@ -78,6 +79,7 @@ impl Commands<'_> {
             status.settled = Some(is_quiet && status.reply.is_settled());
             status.exchange_conditions(&mut nodes);
             status.set_assessment(assess(&topology, &schema, &nodes));
+            status.set_move_blockers(&blockers(&topology, &schema, &nodes));
             to_json(&status)
         };
         cx.spawn(async move { Done::Admin { origin, reply: status.await } });

@@ -18,10 +18,11 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::PartitionId;
 use annulus_engine::runtime::Runtime;
 
-use crate::commands::loss::{is_replaced, linearizable_groups};
+use crate::commands::loss::linearizable_groups;
 use crate::context::Context;
 use crate::context::view::View;
 use crate::health::Fault;
+use crate::health::is_replaced;
 use crate::lifecycle::SafetyRule;
 
 /// The format version from which on all nodes read block entries, and the first sequences of data directories.

@@ -28,11 +28,12 @@ use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{Instant, PartitionId, Timestamp, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
 
-use crate::commands::loss::{is_replaced, linearizable_groups};
+use crate::commands::loss::linearizable_groups;
 use crate::context::answer::PeerRequest;
 use crate::context::done::{Done, MergedPage};
 use crate::context::{Context, TaskOwner};
 use crate::health::Fault;
+use crate::health::is_replaced;
 use crate::replication::anti_entropy::streaming::catch_up::SYNC_FAILED_LEVEL;
 use crate::replication::anti_entropy::streaming::page::ReceivedPage;
 use crate::replication::anti_entropy::streaming::session::{LatePageAction, Session};

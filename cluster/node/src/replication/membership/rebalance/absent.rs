@@ -1,5 +1,5 @@
 //! Removes nodes that are down for good, on the planner. [`annulus_cluster::rebalance::absent`] decides which
-//! nodes, and explains why that is safe.
+//! nodes, and explains why that is safe. A node with a broken disk can count as down (`lifecycle/breakdown.rs`).
 //!
 //! All nodes keep planned stops (`annulus drain`) in memory. Each node sends them to one other every second,
 //! which may have started since, so only a restart of the whole cluster loses one. The node at which an operator
@@ -14,7 +14,9 @@ use std::collections::BTreeSet;
 use annulus_cluster::NodeId;
 use annulus_cluster::membership::Status as Belief;
 use annulus_cluster::rebalance::MemberState;
-use annulus_cluster::rebalance::absent::{Absences, PlannedStop, give_up, in_silent_data_centres};
+use annulus_cluster::rebalance::absent::{
+    Absences, Kept, PlannedStop, give_up, in_silent_data_centres,
+};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, WallMicros};
 use annulus_engine::runtime::Runtime;
@@ -30,11 +32,15 @@ use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::context::peers::PeerTable;
+use crate::health::Fault;
+use crate::lifecycle::breakdown::{counts_as_down, loses_majority};
 use crate::metadata::member_commands::{DRAIN, Drain, PLANNED, Planned, WITHDRAWN};
+use crate::metadata::namespaces::Schema;
 use crate::replication::Gossip;
 use crate::replication::forward::Forwards;
 use crate::replication::membership::conditions;
 use crate::replication::membership::consensus::Registers;
+use crate::replication::membership::gossip::faults_in;
 use crate::replication::membership::rebalance::moves::PLANNER_SHARD;
 use crate::timeouts::{ABSENCE_CHECK_NANOS, COMMAND_NANOS};
 
@@ -72,8 +78,11 @@ fn to_message((node, PlannedStop { until, starts }): (NodeId, PlannedStop)) -> P
     Planned { node: node.0, until_us: until.0, starts }
 }
 
-fn is_alive(gossip: &Gossip, node: NodeId) -> bool {
-    gossip.view(node).is_some_and(|view| view.status == Belief::Alive)
+/// The status of a member as far as its removal is concerned.
+fn status_of(gossip: &Gossip, schema: &Schema, node: NodeId) -> Option<Belief> {
+    gossip.view(node).map(|view| {
+        if counts_as_down(faults_in(view), schema) { Belief::Down } else { view.status }
+    })
 }
 
 impl Absent {
@@ -240,7 +249,7 @@ impl Absent {
         }
     }
 
-    /// Removes a node that has been down for too long, if this node is the planner.
+    /// Removes a node that has been down or broken for too long, if this node is the planner.
     pub(in crate::replication) fn turn<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
@@ -261,14 +270,17 @@ impl Absent {
         }
         // Nodes are never replaced.
         let Some(after) = self.after else { return };
-        let is_alive = |node| is_alive(gossip, node);
+        let is_alive = |node| status_of(gossip, &cx.schema, node) == Some(Belief::Alive);
         let spared =
             cx.schema.map().map(|map| in_silent_data_centres(map, is_alive)).unwrap_or_default();
         // The downtime of these nodes begins anew afterwards, so that they have time to return.
         let is_paused = cx.schema.topology_settings().moves_paused;
         let counted =
             gossip.views().iter().filter(|view| !is_paused && !spared.contains(&view.node));
-        self.absences.look(now, counted.map(|view| (view.node, view.status)));
+        self.absences.look(
+            now,
+            counted.filter_map(|view| Some((view.node, status_of(gossip, &cx.schema, view.node)?))),
+        );
         let gone: Vec<NodeId> = self.absences.for_nanos(after).collect();
         self.logged.retain(|node| gone.contains(node));
         let is_planner = gossip.planner(&cx.network) == Some(cx.network.topology.own());
@@ -296,7 +308,7 @@ impl Absent {
         let Some(map) = cx.schema.map().filter(|it| it.generation == topology.generation()) else {
             return;
         };
-        let is_alive = |node| is_alive(gossip, node);
+        let is_alive = |node| status_of(gossip, &cx.schema, node) == Some(Belief::Alive);
         let is_member = |node: &&NodeId| {
             map.member(**node).is_some_and(|member| member.state != MemberState::Dead)
         };
@@ -307,6 +319,16 @@ impl Absent {
                 .map_err(|why| why.to_string())
                 .and_then(|next| {
                     check_data_centres(&cx.schema, &next).map_err(|why| why.to_string())?;
+                    // A node that still runs may have the last working replicas of some partitions.
+                    if gossip.view(node).is_some_and(|view| view.status != Belief::Down) {
+                        let nodes = conditions::of_members(cx, gossip);
+                        let at_risk = topology
+                            .partitions()
+                            .find(|it| loses_majority(topology, &cx.schema, &nodes, node, *it));
+                        if let Some(partition) = at_risk {
+                            return Err(Kept::Quorum(partition).to_string());
+                        }
+                    }
                     let incomplete = conditions::incomplete_members(cx, gossip);
                     check_removal(&cx.schema, topology, &[node.0], &incomplete)
                         .map_err(|why| why.to_string())?;
@@ -322,7 +344,13 @@ impl Absent {
             }
         }
         if let Some((node, step)) = step {
-            tracing::warn!(node = node.0, "replacing a node that has been down for too long");
+            let fault =
+                gossip.view(node).and_then(|view| faults_in(view).breakdown()).map(Fault::name);
+            tracing::warn!(
+                node = node.0,
+                fault,
+                "replacing a node that has been down for too long"
+            );
             registers.submit(cx, SchemaChange::Step(Box::new(step)));
         }
         for (node, why) in kept {

@@ -1,0 +1,154 @@
+//! Drives that fail or are late while no operator acts, and shards behind links.
+
+#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use crate::drives::{export, fill, on_drives};
+use crate::support::nodes::free_ports;
+use crate::support::server::{Server, Setup, annulus, eventually, scratch};
+use crate::support::volume::Volume;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Three nodes with some keys. The first has the drives `a` and `b`, and keeps its ports.
+fn cluster(root: &Path) -> (Setup, Server, [Server; 2]) {
+    let small = [
+        ("partition-bits", "6"),
+        ("shards", "2"),
+        ("segment-size", "4MiB"),
+        ("memtable-size", "4MiB"),
+        ("disk-reserve", "4MiB"),
+    ];
+    let mut setup = small.iter().fold(on_drives(root, &["a", "b"]), |all, it| all.with(it.0, it.1));
+    for (option, port) in ["listen", "peer-listen", "admin-listen"].iter().zip(free_ports(1, 3)..) {
+        setup = setup.with(option, &format!("127.0.0.1:{port}"));
+    }
+    let node = setup.start();
+    let others = ["2", "3"]
+        .map(|it| Setup::new(root.join(it)).with("join", &node.client.to_string()).start());
+    await_health(&others[0]);
+    fill(&node, 20);
+    (setup, node, others)
+}
+
+fn await_health(node: &Server) {
+    eventually("the cluster is healthy", TIMEOUT, || {
+        node.cli(&["status", "--wait", "--check"]).code == 0
+    });
+}
+
+fn await_status(node: &Server, text: &str) {
+    eventually(text, TIMEOUT, || node.cli(&["status"]).text().contains(text));
+}
+
+fn assert_complete(node: &Server, other: &Server) {
+    await_health(other);
+    eventually("the node has all keys", TIMEOUT, || {
+        export(node, &["--single-replica"]) == export(other, &[])
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn shards_of_a_failed_drive_are_rebuilt_on_the_other_one() {
+    let dir = scratch();
+    let volumes = ["a", "b"].map(|it| Volume::mount(&dir.path().join(it)));
+    let (setup, node, others) = cluster(dir.path());
+    volumes[0].fail();
+    await_status(&others[0], "rebuilds those shards on its other drives");
+    eventually("/health succeeds", TIMEOUT, || node.http("GET /health HTTP/1.0\r\n\r\n").0 == 200);
+    fill(&others[0], 30);
+
+    let _ = node.cli(&["config", "set", "replace-after", "7s"]).expect_code(0);
+    await_status(&others[0], "no longer uses its drive");
+    assert_complete(&node, &others[0]);
+    assert!(node.cli(&["config", "show"]).text().contains("7s"));
+    drop(node);
+    assert_complete(&setup.start(), &others[0]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn late_drive_is_taken_back_until_its_shards_are_rebuilt() {
+    let dir = scratch();
+    let (root, names) = (dir.path(), ["a", "b"]);
+    let volumes = ["first", "second"].map(|it| Volume::mount(&root.join(it)));
+    let mount = |drive: usize| volumes[drive].mount_again(&root.join(names[drive]));
+    let (a, b) = (mount(0), mount(1));
+    let (setup, node, others) = cluster(root);
+    drop((node, a));
+
+    let node = setup.start();
+    await_status(&others[0], "cannot write to its drive");
+    fill(&node, 30);
+    assert_eq!(export(&node, &[]).len(), 30);
+    assert_eq!(fs::read_dir(root.join("a")).unwrap().count(), 0);
+    let a = mount(0);
+    assert_complete(&node, &others[0]);
+    assert!(!root.join("b/shard-000").exists());
+
+    // The drives are late alternately. The one that has missed a start cannot start the node alone.
+    drop((node, a));
+    let node = setup.start();
+    await_status(&others[0], "cannot write to its drive");
+    drop((node, b));
+    let _a = mount(0);
+    assert!(setup.refusal().stderr.contains("is a copy"));
+    let b = mount(1);
+    assert_complete(&setup.start(), &others[0]);
+
+    drop(b);
+    assert_complete(&setup.clone().with("replace-after", "1s").start(), &others[0]);
+    let _b = mount(1);
+    let node = setup.start();
+    await_status(&node, "no longer uses its drive");
+    assert_complete(&node, &others[0]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn file_system_of_a_linked_shard_is_reported_like_a_drive() {
+    let dir = scratch();
+    let (root, setup) = (
+        dir.path(),
+        on_drives(dir.path(), &["a"]).with("segment-size", "4MiB").with("disk-reserve", "4MiB"),
+    );
+    let _volume = Volume::mount(&root.join("b"));
+    setup.start().terminate();
+    assert!(
+        Command::new("mv").args(["a/shard-001", "b"]).current_dir(root).status().unwrap().success()
+    );
+    std::os::unix::fs::symlink("../b/shard-001", root.join("a/shard-001")).unwrap();
+    let drives = setup.start().status()["nodes"][0]["drives"].clone();
+    assert_eq!(
+        [&drives[0]["shards"], &drives[1]["shards"]].map(ToString::to_string),
+        ["[0,2]", "[1]"]
+    );
+    assert!(drives[1]["total_bytes"].as_u64().unwrap() <= 400 << 20, "{drives}");
+}
+
+#[test]
+fn inspect_accounts_for_moved_and_linked_shards() {
+    let dir = scratch();
+    let root = dir.path();
+    on_drives(root, &["a"]).start().terminate();
+    let expect = |names: &[&str], code, text: &str| {
+        let dirs: Vec<String> =
+            names.iter().map(|it| root.join(it).display().to_string()).collect();
+        let ran = annulus(["inspect", "--verify", &dirs.join(",")]).expect_code(code);
+        assert!(ran.text().contains(text), "{}", ran.text());
+    };
+    fs::create_dir(root.join("b")).unwrap();
+    fs::rename(root.join("a/shard-001"), root.join("b/shard-001")).unwrap();
+    expect(&["a"], 0, "not checked: shard-001");
+    expect(&["a", "b"], 0, "b/shard-001/log");
+    expect(&["a", "c"], 1, "none of the directories contains shard-001");
+    std::os::unix::fs::symlink("../b/shard-001", root.join("a/shard-001")).unwrap();
+    expect(&["a"], 0, "a/shard-001/log");
+    fs::remove_dir_all(root.join("b")).unwrap();
+    expect(&["a"], 1, "a/shard-001");
+}

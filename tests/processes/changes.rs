@@ -306,6 +306,7 @@ fn following_reader_ends_when_its_cluster_or_its_login_is_gone() {
         let output = reader.wait_with_output().unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.code() == Some(code) && stderr.contains(reason), "{stderr}");
+        String::from_utf8(output.stdout).unwrap()
     };
 
     let server = setup.start();
@@ -324,6 +325,12 @@ fn following_reader_ends_when_its_cluster_or_its_login_is_gone() {
     let reader = follow(&server, &login);
     output_of(command(&server, &admin, "user rotate ann --old-for 1s"));
     expect_end(reader, 3, "login refused");
+
+    let login = output_of(command(&server, &admin, "user add bob --read default"));
+    let reader = follow(&server, &login);
+    output_of(command(&server, &admin, "user revoke bob --read default"));
+    output_of(command(&server, &admin, "put key rotated"));
+    assert!(!expect_end(reader, 4, "DENIED").contains("rotated"));
 }
 
 fn copy_directory(from: &Path, to: &Path) {

@@ -21,6 +21,9 @@ use crate::context::answer::{
 };
 use crate::context::timing::{TrackingId, error_of};
 use crate::frontend::Wires;
+use crate::frontend::access::Action;
+use crate::frontend::audit::Port;
+use crate::frontend::entry::authorize;
 use crate::frontend::handler::refusal_of_batch_read;
 use crate::frontend::native::connections::{BatchInProgress, Connections};
 use crate::frontend::native::in_order::OperationTiming;
@@ -83,12 +86,15 @@ impl Responder for Clients<'_> {
                 if ticket.account() != 0 {
                     cx.watched.quotas.charge_response(ticket.account(), answer.read_size());
                 }
-                if matches!(ticket.opcode(), Some(Opcode::Scan | Opcode::Changes))
+                let denial;
+                let answer = if matches!(ticket.opcode(), Some(Opcode::Scan | Opcode::Changes))
                     && !ticket.is_watch()
                 {
-                    let size = answer.read_size();
-                    self.end_page(connection, &ticket, size);
-                }
+                    denial = self.end_page(cx, connection, &ticket, answer.read_size());
+                    denial.as_ref().unwrap_or(answer)
+                } else {
+                    answer
+                };
                 // The connection may have been closed since the request began.
                 let Some(session) = self.connections.sessions.get_mut(connection) else {
                     return self.connections.note_abandoned(connection);
@@ -168,7 +174,7 @@ impl Responder for Clients<'_> {
             Origin::Connection(connection, ticket) if ticket.account() == 0 => {
                 cx.timings.finish(id, None);
                 cx.admission.answered();
-                self.end_page(connection, &ticket, page.size());
+                self.end_page(cx, connection, &ticket, page.size());
                 self.reply(connection, |replies| replies.page(ticket, page, next));
             }
             origin => {
@@ -187,12 +193,22 @@ impl Clients<'_> {
         reply_in(session, connection, &mut self.connections.attention, self.wires, write);
     }
 
-    /// A request for a page is about to be answered. `size` is 0 if it has failed.
-    fn end_page(&mut self, connection: ConnectionKey, ticket: &Ticket, size: usize) {
-        self.connections.reservations.release(connection, ticket);
-        if let Some(session) = self.connections.sessions.get_mut(connection).filter(|_| size > 0) {
-            session.work.page_size = Some(size);
-        }
+    /// A request for a page is about to be answered. `size` is 0 if it has failed. Returns the answer that replaces the
+    /// page of a feed.
+    fn end_page<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        connection: ConnectionKey,
+        ticket: &Ticket,
+        size: usize,
+    ) -> Option<Answer<'static>> {
+        let feed = self.connections.reservations.release(connection, ticket);
+        let session = self.connections.sessions.get_mut(connection).filter(|_| size > 0)?;
+        session.work.page_size = Some(size);
+        // The user may have lost the permission while the request waited for a change.
+        let denial =
+            authorize(cx, Port::Native, session.wire.user(), Action::Changes(feed?)).err()?;
+        Some(Answer::Failure(denial.failure()))
     }
 
     #[inline(never)]

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use annulus_engine::disk::Disk;
-use annulus_engine::model::Instant;
+use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Charge, Purpose, Replies, Ticket};
 use annulus_net::wire::changes::ChangesRequest;
@@ -64,16 +64,22 @@ pub(crate) struct WaitingPage {
 /// The memory that is reserved for the replies of pages under way, by connection, request ID and sequence number.
 #[derive(Debug, Default)]
 pub(crate) struct Reservations {
-    charges: BTreeMap<(ConnectionKey, u32, u64), Charge>,
+    /// With the namespace, if the page is of a feed.
+    charges: BTreeMap<(ConnectionKey, u32, u64), (Charge, Option<NamespaceId>)>,
     next: u64,
 }
 
 impl Reservations {
     /// Ends the reservation of a page that is answered. A client may use one ID for several requests.
-    pub(crate) fn release(&mut self, connection: ConnectionKey, ticket: &Ticket) {
+    /// Returns the namespace of a feed.
+    pub(crate) fn release(
+        &mut self,
+        connection: ConnectionKey,
+        ticket: &Ticket,
+    ) -> Option<NamespaceId> {
         let id = ticket.request_id();
         let of_request = (connection, id, 0)..(connection, id, u64::MAX);
-        self.charges.extract_if(of_request, |_, _| true).next();
+        self.charges.extract_if(of_request, |_, _| true).next().and_then(|(_, (_, feed))| feed)
     }
 }
 
@@ -123,10 +129,14 @@ pub(super) fn begin_pages<D: Disk, R: Runtime>(
             break;
         }
         work.settle_replies(replies);
+        let Reservations { charges, next } = &mut requests.connections.reservations;
+        *next += 1;
+        let (charge, feed) =
+            charges.entry((connection, page.ticket.request_id(), *next)).or_default();
+        if let PageQuery::Changes(request) = &page.query {
+            *feed = Some(request.namespace);
+        }
         if !page.query.may_idle() {
-            let Reservations { charges, next } = &mut requests.connections.reservations;
-            *next += 1;
-            let charge = charges.entry((connection, page.ticket.request_id(), *next)).or_default();
             charge.set(budget, Purpose::Expected, bytes);
         }
         *page.query.bytes_max() = size;

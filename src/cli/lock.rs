@@ -19,13 +19,17 @@ use crate::cli::{Cause, Exit, Failure, Outcome, data};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The default timeout of requests follows `--wait` down to this.
+const TIMEOUT_MIN: Duration = Duration::from_secs(5);
+
 pub(super) fn run(arguments: LockArguments) -> Outcome {
     let key = data::key(&arguments.key)?;
     let mut options = LockOptions::default()
         .with_ttl(arguments.ttl.0)
         .with_owner(arguments.owner.unwrap_or_default());
     options.wait = arguments.wait.map(|span| span.0);
-    let namespace = connect_to_namespace(&arguments.server, &arguments.namespace, TIMEOUT_LONG)?;
+    let timeout = options.wait.map_or(TIMEOUT_LONG, |wait| wait.clamp(TIMEOUT_MIN, TIMEOUT_LONG));
+    let namespace = connect_to_namespace(&arguments.server, &arguments.namespace, timeout)?;
     let lock = namespace.lock(key, &options).map_err(failure_to_acquire)?;
     let signals = Signals::catch()?;
     let name = arguments.program[0].display();

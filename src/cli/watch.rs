@@ -14,6 +14,8 @@ use crate::cli::{Exit, Outcome, data};
 pub(super) fn run(arguments: &WatchArguments) -> Outcome {
     let key = data::key(&arguments.key)?;
     let namespace = connect_to_namespace(&arguments.server, &arguments.namespace, TIMEOUT_LONG)?;
+    // A watch would wait silently for a cluster that is unavailable.
+    namespace.get(key).map_err(failure)?;
     let (mut output, mut printed) = (Output::stdout(), Ok(()));
     for state in namespace.watch(key).take(arguments.limit.unwrap_or(usize::MAX)) {
         let line = state.map_err(failure)?.values.first().map_or(json!(null), data::value_json);

@@ -63,7 +63,7 @@ pub(in crate::replication) fn check_add<D: Disk, R: Runtime>(
     if cx.schema.level() < ADD_LEVEL {
         return Err(Failure::new(
             Status::UNSUPPORTED,
-            "`add` requires format version 5; run `annulus finalize`",
+            "`add` requires format version 5; upgrade all nodes, and run `annulus finalize`",
         ));
     }
     Ok(())

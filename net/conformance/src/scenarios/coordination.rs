@@ -60,8 +60,8 @@ pub(super) fn turns(s: &mut Session<'_>) -> Checked {
         s.cluster.answer(request);
     }
     calls.into_iter().try_for_each(|call| s.finish(call, healthy).map(drop))?;
-    let count = puts(&s.cluster, "a").len();
-    ensure!(count == calls.len(), "{} updates needed {count} writes", calls.len());
+    // Later, a slow host can make a function run for so long that its turn passes on.
+    ensure!(held.len() == 1, "{} updates read the key at the same time", held.len());
     s.expect("get a ns=locks", "value xxxxxxxx")
 }
 

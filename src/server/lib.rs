@@ -533,6 +533,7 @@ fn finish(
     }
     let ended = drain(node, threads, receiver);
     archive::store_last_writes(node, ARCHIVE_TIMEOUT.saturating_sub(begun.elapsed()));
+    addresses::save_at_stop(node);
     let seconds = begun.elapsed().as_secs_f32();
     match &ended {
         Ok(()) => tracing::info!(why, seconds, "stopped"),

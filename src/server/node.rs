@@ -58,6 +58,7 @@ pub(crate) mod health;
 pub(crate) mod linked;
 mod lookups;
 pub(crate) mod monitor;
+mod peer_ips;
 pub(crate) mod replacement;
 pub(crate) mod requests;
 pub(crate) mod skipped;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,8 +14,8 @@ use annulus_cluster::NodeId;
 use annulus_cluster::rebalance::ClusterMap;
 
 use crate::node::lookups::Lookups;
-use crate::node::replacement;
 use crate::node::{Node, State};
+use crate::node::{peer_ips, replacement};
 use crate::pause::pause;
 
 /// Shortest time between two lookups of a name.
@@ -32,6 +32,10 @@ pub(crate) struct Addresses {
     moved: BTreeMap<NodeId, String>,
     /// Results of the last lookup of each name.
     found: BTreeMap<String, Vec<SocketAddr>>,
+    /// From `peer_ips.rs`, by name. They are tried first, until the name's records change.
+    remembered: BTreeMap<String, SocketAddr>,
+    /// Where a link to each member was last up.
+    pub(crate) reached: BTreeMap<NodeId, IpAddr>,
 }
 
 impl Addresses {
@@ -53,7 +57,10 @@ impl Addresses {
         let address = self.moved.get(&node).map_or(in_map, String::as_str);
         match address.parse() {
             Ok(address) => vec![address],
-            Err(_) => self.found.get(address).cloned().unwrap_or_default(),
+            Err(_) => {
+                let found = self.found.get(address).into_iter().flatten();
+                self.remembered.get(address).into_iter().chain(found).copied().collect()
+            }
         }
     }
 
@@ -71,8 +78,10 @@ impl Addresses {
     fn note_found(&mut self, found: Vec<(String, Vec<SocketAddr>)>) -> bool {
         let mut is_changed = false;
         for (name, addresses) in found {
-            let known = self.found.entry(name).or_default();
+            let known = self.found.entry(name.clone()).or_default();
             if known.len() != addresses.len() || !addresses.iter().all(|it| known.contains(it)) {
+                self.remembered
+                    .retain(|of, it| *of != name || known.is_empty() && !addresses.contains(it));
                 (*known, is_changed) = (addresses, true);
             }
         }
@@ -107,9 +116,20 @@ pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
     let is_pod = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();
     let has_name = node.peer_name().parse::<SocketAddr>().is_err();
     node.monitor().set_awaits_dns(is_pod && has_name && node.has_other_members());
+    let remembered = peer_ips::load(&node.writable_dirs());
+    node.change_addresses(|it| {
+        it.remembered = remembered;
+        !it.remembered.is_empty()
+    });
     let work = move || {
+        let mut saved = None;
         while node.state() != State::Draining {
             look_up(&node, &mut lookups, began.elapsed());
+            let ips = ips_ahead_of_dns(&node);
+            if saved.as_ref() != Some(&ips) {
+                peer_ips::save(&node.writable_dirs(), &ips);
+                saved = Some(ips);
+            }
             if node.monitor().awaits_dns()
                 && (began.elapsed() >= OWN_RECORD_WAIT
                     || leads_here(&node.peer_name()).unwrap_or(false))
@@ -122,6 +142,28 @@ pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
         }
     };
     std::thread::Builder::new().name("annulus-names".into()).spawn(work).map(drop)
+}
+
+/// Saves what the thread may have missed: a rollout stops this node as soon as the previous one is back.
+pub(crate) fn save_at_stop(node: &Node) {
+    let ips = ips_ahead_of_dns(node);
+    if !ips.is_empty() {
+        peer_ips::save(&node.writable_dirs(), &ips);
+    }
+}
+
+fn ips_ahead_of_dns(node: &Node) -> Vec<(String, IpAddr)> {
+    let schema = node.schema();
+    let (Some(map), Some(identity)) = (schema.map(), node.identity()) else { return Vec::new() };
+    node.read_addresses(|known| {
+        let ahead = |(member, name): (NodeId, String)| {
+            let remembered = known.remembered.get(&name).map(SocketAddr::ip);
+            let ip = known.reached.get(&member).copied().or(remembered)?;
+            let is_listed = known.found.get(&name).into_iter().flatten().any(|it| it.ip() == ip);
+            (!is_listed).then_some((name, ip))
+        };
+        known.names(map, identity.node.into()).into_iter().filter_map(ahead).collect()
+    })
 }
 
 /// Pauses, but records at once that a new directory has become complete: until then, a crash makes it incomplete again.
@@ -193,6 +235,14 @@ mod tests {
                 is_changed
             );
             assert_eq!(addresses.of(NodeId(2), "two:7302"), list(known));
+        }
+
+        addresses.remembered.insert("new:1".to_owned(), list("10.0.0.9:1")[0]);
+        for (found, known) in
+            [("10.0.0.8:1", "10.0.0.9:1 10.0.0.8:1"), ("10.0.0.7:1", "10.0.0.7:1")]
+        {
+            addresses.note_found(vec![("new:1".to_owned(), list(found))]);
+            assert_eq!(addresses.of(NodeId(2), "new:1"), list(known));
         }
 
         assert!(addresses.note_moved(NodeId(1), "one:7302"));

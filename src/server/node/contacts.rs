@@ -3,7 +3,7 @@
 //! Invariant: each change is counted, so that shards read the addresses again only after one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{OnceLock, RwLock};
 
@@ -130,6 +130,16 @@ impl Node {
             self.contacts.addresses_known.fetch_add(1, Ordering::AcqRel);
             self.note_names_changed();
             self.changed();
+        }
+    }
+
+    /// Records where a shard's links are up. Usually nothing has changed, and other shards need not wait.
+    pub(crate) fn note_reached<I: Iterator<Item = (NodeId, IpAddr)>>(&self, ips: impl Fn() -> I) {
+        if self.read_addresses(|it| ips().any(|(node, ip)| it.reached.get(&node) != Some(&ip))) {
+            self.change_addresses(|it| {
+                it.reached.extend(ips());
+                false
+            });
         }
     }
 

@@ -282,6 +282,7 @@ impl Served {
             let sent_bytes = self.sockets.connections().stats().sent_bytes;
             self.server.note_sent(sent_bytes);
             self.server.set_node_ips(self.peers.links.reached_ips());
+            self.node.note_reached(|| self.peers.links.reached_ips());
             self.server.note_load(self.node.load_milli());
             self.check_replacement();
             if self.peers.incoming.take_was_foreign() | self.node.security().take_was_dialled() {

@@ -46,10 +46,19 @@ pub(super) fn inspect<W: Write>(
     let missing = (0..count.unwrap_or(0)).filter(|it| !found.contains_key(it));
     let missing = missing.map(|it| shard_dir_name(it as usize)).collect::<Vec<_>>().join(", ");
     match dirs {
-        [_, _, ..] if count.is_none() => return Err(Failure::Usage("none of the directories contains a shard".to_owned())),
+        [_, _, ..] if count.is_none() => {
+            return Err(Failure::Usage("none of the directories contains a shard".to_owned()));
+        }
         _ if missing.is_empty() => {}
-        [only] => report.note(only, &format!("not checked: {missing}; to include other drives, list all directories as in data-dir"))?,
-        _ => report.damage(&Error::corrupt(&dirs[0], 0, format!("none of the directories contains {missing}")))?,
+        [only] => {
+            let advice = "to include other drives, list all directories as in data-dir";
+            report.note(only, &format!("not checked: {missing}; {advice}"))?;
+        }
+        _ => report.damage(&Error::corrupt(
+            &dirs[0],
+            0,
+            format!("none of the directories contains {missing}"),
+        ))?,
     }
     Ok(())
 }

@@ -12,8 +12,9 @@ const STALL_NANOS_MIN: u64 = 30_000_000_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     began: Instant,
-    /// When `left` last changed, and the time since the change before, or half the previous such time if that is longer.
+    /// When `left` last changed.
     changed: Instant,
+    /// The longest recent time between two changes. Each change halves the older ones.
     pause_nanos: u64,
     /// Partitions that have finished their move.
     pub moved: usize,

@@ -85,7 +85,7 @@ impl ShardEntry {
         ShardEntry { lineage, place: DriveLocation::of(dir), home: None, is_pending: false }
     }
 
-    /// The drive for whose shard this one stands in. A *substitute* is a successor on another drive that has stored nothing yet.
+    /// The skipped drive, if this shard is a *substitute*: a successor on another drive that has stored nothing yet.
     pub(crate) fn awaited_drive(&self) -> Option<&DriveLocation> {
         self.home.as_ref().filter(|_| self.lineage.original.is_some())
     }

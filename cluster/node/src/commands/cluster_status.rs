@@ -257,7 +257,8 @@ impl ClusterStatus {
         }
     }
 
-    /// Records the nodes that moves wait for, and withdraws the estimate if the moves cannot end. It needs the assessment.
+    /// Records the nodes that moves wait for, and withdraws the estimate if the moves cannot end.
+    /// To be called after the assessment is set.
     pub(crate) fn set_move_blockers(&mut self, nodes: &BTreeSet<NodeId>) {
         nodes.iter().for_each(|node| self.details.entry(node.0).or_default().blocks_moves = true);
         let lacks_quorum = self.health.as_ref().is_some_and(|it| !it.metadata_quorum);

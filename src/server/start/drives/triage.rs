@@ -113,7 +113,7 @@ fn examine_all(
     contents
 }
 
-/// Tests and reads a drive. After an error that is not the drive's, it counts as empty, and the start reports the error.
+/// Tests and reads a drive. After an error that is not the drive's, it counts as empty, and the start reports it.
 fn examine(dir: &Path) -> Result<DriveContent, SkipReason> {
     let test = || {
         let shards = directory::shards(dir)?;

@@ -235,6 +235,15 @@ impl Services {
             self.node.note_outdated(&what);
             return Err(ServiceError::UnsupportedLevel(what));
         }
+        // The shards of a node with a broken disk would never see the schema that removes it.
+        let (known, own) =
+            (self.node.schema(), self.node.identity().map(|it| NodeId::from(it.node)));
+        if self.node.monitor().is_outdated(&known)
+            && schema.epoch() > known.epoch()
+            && schema.map().zip(own).is_some_and(|(map, own)| map.is_removed(own))
+        {
+            self.node.note_removed();
+        }
         stalls::while_storing(&self.node, &self.runtime, schema.epoch(), self.switch_to(schema))
             .await
     }

@@ -119,6 +119,9 @@ check_image() {
     openssl rand -hex 32 >secrets/cluster-secret
     # Debian 12 has version 1 of Compose, which takes the name from the environment.
     sed -i '/^name:/d' compose.yaml
+    # Under emulation, starting a health check can take longer than its timeout.
+    sed -i '/^  image:/a\  healthcheck: { interval: 30s, timeout: 5m }' compose.yaml
+    trap 'docker-compose logs --no-color --tail 10' EXIT
     export COMPOSE_PROJECT_NAME=annulus COMPOSE_HTTP_TIMEOUT=600
     docker-compose up --detach
     for n in 1 2 3; do eventually is_healthy "$n"; done
@@ -126,6 +129,7 @@ check_image() {
     docker restart "$(container 3)"
     eventually is_healthy 3
     [ "$(eventually in_container 3 get key)" = value ]
+    trap - EXIT
     docker kill "$(container 1)" "$(container 2)" "$(container 3)"
 }
 

@@ -20,7 +20,7 @@ const TOOL_NAMES: [&str; 3] = ["annulus-backup", "annulus-cli", "annulus-join"];
 const SIZE_MIN: usize = 4;
 const SIZE_MAX: usize = 128;
 /// A client that has sent no message after this time is refused.
-const SILENCE_NANOS: u64 = 2_000_000_000;
+const SILENCE_NANOS: u64 = 5_000_000_000;
 const REDIS_REFUSAL: &[u8] = b"-ERR max number of clients reached\r\n";
 
 /// The connections of a shard above the limit. The lists can contain some that have ended.

@@ -70,9 +70,9 @@ class Contest:
     def node_options(self, node: int) -> list[str]:
         return ["--data-dir", f"{self.home}/{node}", "--shards", "1", "--memory", "256MiB", "--admin-listen", "off"]
 
-    def start_node(self, node: int) -> None:
+    def start_node(self, node: int, *flags: str) -> None:
         process = self.nodes[node] = self.spawn(
-            [self.program, "serve", *self.node_options(node),
+            [self.program, "serve", *self.node_options(node), *flags,
              "--spin", "0s", "--segment-size", "4MiB", "--partition-bits", "8", "--listen", self.addresses[node],
              "--peer-listen", f"{self.hosts[node]}:9302",
              *(["--join", self.addresses[0]] if node else [])], f"node-{node}")

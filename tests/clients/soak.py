@@ -136,7 +136,8 @@ class Cluster(Contest):
         kill(self.nodes[2])
         shutil.rmtree(self.second_drives[2])
         os.mkdir(self.second_drives[2])
-        self.start_node(2)
+        # Only a new volume is accepted without the flag.
+        self.start_node(2, "--accept-loss")
 
     def lose_target(self) -> None:
         self.mount(0, os.devnull)

@@ -271,7 +271,8 @@ class Soak:
             third = len(samples) // 3
             for unit, (amount, fraction) in NOISE.items():
                 values = [it[unit] for it in samples]
-                middle, last = statistics.median(values[third:-third]), statistics.median(values[-third:])
+                # Backups and faults cause peaks, whereas a leak also raises the lowest fifth of the samples.
+                middle, last = (statistics.quantiles(it, n=5)[0] for it in (values[third:-third], values[-third:]))
                 print(line := f"{name}: from {middle:.0f} to {last:.0f} {unit}")
                 if last > middle * (1 + fraction) + amount:
                     found.append(line)

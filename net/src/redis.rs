@@ -8,6 +8,7 @@
 //! Invariant: texts and rules are those of Redis 7.2, because clients match them.
 
 pub mod change;
+mod data;
 pub mod expiry;
 pub mod glob;
 pub mod hash;

@@ -6,9 +6,13 @@
 #[path = "../../tests/fuzz/src/targets.rs"]
 mod targets;
 
+#[path = "../../tests/fuzz/src/rdb.rs"]
+mod rdb;
+
 use std::path::{Path, PathBuf};
 
 use annulus_engine::model::{NamespaceId, Token, TokenRange};
+use annulus_net::internal::{Entry, Limits, Record, Snapshot, Value, assert_payload_bounded};
 use annulus_net::wire::hello::Hello;
 use annulus_net::wire::internal::Watch;
 use annulus_net::wire::request::{Admin, Outgoing};
@@ -207,4 +211,15 @@ fn corpus_inputs_panic_in_no_target() {
         }
     }
     assert!(count >= seeds().len(), "the corpus has {count} inputs");
+}
+
+#[test]
+fn rdb_corpus_stays_within_the_limits() {
+    let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fuzz/corpus/rdb");
+    let files = Vec::from_iter(std::fs::read_dir(corpus).unwrap());
+    assert!(files.len() >= 2);
+    for bytes in files.into_iter().map(|it| std::fs::read(it.unwrap().path()).unwrap()) {
+        rdb::assert_bounded(&bytes, Limits { key_size_max: 4096, value_size_max: 50_000 });
+        assert_payload_bounded(&bytes, 50_000);
+    }
 }

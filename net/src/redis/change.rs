@@ -11,6 +11,7 @@ mod times;
 
 use std::borrow::Cow;
 
+pub use super::data::Data;
 use super::hash::{Hash, MAGIC};
 use super::reply::Reply;
 use super::request::Arguments;
@@ -30,18 +31,6 @@ type Done = Result<(), Refusal>;
 
 fn refuse<T>(text: &'static str) -> Result<T, Refusal> {
     Err(Cow::Borrowed(text))
-}
-
-/// What a key holds.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Data {
-    /// Nothing.
-    #[default]
-    Absent,
-    /// A string.
-    Text(Vec<u8>),
-    /// Fields with values.
-    Hash(Hash),
 }
 
 /// A key's value and its time of expiry.

@@ -9,7 +9,7 @@
 use super::entry::{Limits, Value};
 use super::input::{Input, append_crc};
 use super::{Dialect, REDIS_VERSION_MAX, Snapshot, VALKEY_VERSION_MAX};
-use crate::redis::change::Data;
+use crate::redis::data::Data;
 use crate::redis::hash::{Hash, MAGIC};
 
 /// A server accepts versions up to its own. This is the version of Redis 2.6, which introduced RESTORE.

@@ -4,7 +4,6 @@
 mod check;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -18,8 +17,15 @@ const EXPIRY: i64 = 4_102_444_800_000;
 
 /// A file of the fuzz corpus. `tests/fuzz/write-rdb.sh` shows the keys of those from real servers.
 fn fixture(name: &str) -> Vec<u8> {
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus/rdb");
-    std::fs::read(corpus.join(name)).unwrap()
+    match name {
+        "redis-8.8.rdb" => {
+            include_bytes!("../../../../tests/fuzz/corpus/rdb/redis-8.8.rdb").to_vec()
+        }
+        "valkey-9.1.rdb" => {
+            include_bytes!("../../../../tests/fuzz/corpus/rdb/valkey-9.1.rdb").to_vec()
+        }
+        _ => panic!("unknown fixture {name}"),
+    }
 }
 
 fn read(file: impl Read, limits: Limits) -> Result<Vec<Record>, RdbError> {
@@ -185,14 +191,6 @@ fn every_truncation_and_changed_byte_is_detected() {
         assert!(read(bytes.as_slice(), limits).is_err(), "{at}");
         bytes[at] ^= 1 << (at % 8);
     }
-}
-
-#[test]
-fn fuzz_corpus_stays_within_the_limits() {
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus/rdb");
-    let files = Vec::from_iter(std::fs::read_dir(corpus).unwrap().map(|it| it.unwrap().path()));
-    assert!(files.len() >= 2);
-    files.iter().for_each(|path| assert_bounded(&std::fs::read(path).unwrap(), LIMITS));
 }
 
 proptest! {

@@ -17,10 +17,10 @@ use crate::frontend::entry::RequestHandler;
 use crate::frontend::redis::change::Change;
 use crate::frontend::redis::key_command::{HOLD, KeyCommand};
 use crate::frontend::redis::message;
+use crate::frontend::redis::transfer::HOLD_NANOS_MAX;
 use crate::health::abilities::{PRESENT, TAKES_FORWARDS};
 use crate::replication::forward::Route;
 
-pub(super) const HOLD_NANOS_MAX: u64 = 1_000_000_000;
 /// The format version from which on every node knows holds.
 const HOLD_LEVEL: u16 = 5;
 

@@ -23,11 +23,12 @@ use annulus_net::wire::response::ValueRef;
 use crate::context::Context;
 use crate::context::answer::Answer;
 use crate::context::idempotency::InternalWriter;
-use crate::frontend::redis::hold::HOLD_NANOS_MAX;
 use crate::frontend::redis::operation::{
     Expected, UNEXPECTED, Write, condition_level, error_of, get, idempotency_key, is_exact,
 };
 
+/// The longest time for which one hold delays the writers of the old key.
+pub(super) const HOLD_NANOS_MAX: u64 = 1_000_000_000;
 /// Conflicts on the new key after which RENAME overwrites it without a condition.
 const TARGET_CONFLICTS_MAX: u32 = 3;
 const NO_SUCH_KEY: &str = "ERR no such key";

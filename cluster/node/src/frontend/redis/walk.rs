@@ -21,7 +21,6 @@ use annulus_net::redis::{glob, hash};
 use annulus_net::wire::response::{Failure, PageRef};
 use annulus_net::wire::scan::{KEYS_ONLY, QUORUM_REQUIRED, Scan};
 
-use crate::frontend::redis::change::REPLY_BYTES_MAX;
 use crate::frontend::redis::cluster::Share;
 use crate::frontend::redis::listing::Contribution;
 use crate::frontend::redis::operation::error_of;
@@ -43,6 +42,8 @@ const HAS_SHARE: u64 = 1 << (2 * SHARE_FIELD_BITS + SHARE_POSITION_BITS);
 const _: () = assert!(HAS_SHARE == CURSOR_MAX && MEMBERS_MAX <= 1 << SHARE_FIELD_BITS);
 /// Longest reply of KEYS, in bytes, for each node that shares the listing.
 const NAMES_SIZE_MAX: usize = 4 << 20;
+/// Further nodes do not raise that limit, because a reply is held in memory as a whole.
+const SHARING_NODES_MAX: usize = 8;
 const NOT_COUNTED: &str = "CLUSTERDOWN cannot count keys: the slot map has changed; reload it with CLUSTER SLOTS, and \
     repeat the command on all nodes";
 
@@ -153,7 +154,7 @@ impl Walk {
     /// Makes it this node's part of a listing by so many nodes.
     pub(super) fn divide_among(&mut self, node_count: usize) {
         self.division = Division::Unknown;
-        self.names_size_max = (node_count * NAMES_SIZE_MAX).clamp(NAMES_SIZE_MAX, REPLY_BYTES_MAX);
+        self.names_size_max = node_count.clamp(1, SHARING_NODES_MAX) * NAMES_SIZE_MAX;
     }
 
     /// Whether the next step requests the [`Contribution`], instead of [`Self::scan`].

@@ -169,7 +169,7 @@ def exchange_payloads(rng: random.Random, ours: Connection, theirs: Connection) 
     for write, read in cases:
         for source in ours, theirs:
             payload = source.pipeline([["DEL", "from"], write, ["DUMP", "from"]])[2].decode("latin-1")
-            commands = [["DEL", "from", "to"], ["DUMP", "to"], ["RESTORE", "to", "0", payload[1:]]]
+            commands = [["DEL", "from", "to"], ["DUMP", "to"], ["RESTORE", "to", "0", payload[:-1]]]
             for ttl, *rest in map(str.split, options):
                 commands += [["RESTORE", "to", ttl, payload, *rest], read, ["PEXPIRETIME", "to"]]
             script = "return redis.call('RESTORE', KEYS[1], 0, redis.call('DUMP', KEYS[1]), 'REPLACE')"

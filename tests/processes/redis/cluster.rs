@@ -309,15 +309,16 @@ fn cluster_client_with_an_outdated_map_lists_all_keys_and_is_redirected() {
     early.dedup();
     assert_eq!(early, keys);
 
-    // The old map is not forgotten when its nodes restart, or when the same address reads the new one.
+    // The old map is not forgotten when its nodes restart.
     let _restarted = [first, second].map(|node| {
         let node = node.terminate().0.start();
         node.await_ready();
         wait_for_slot_map(&cluster, 3);
         node
     });
+    assert_eq!(count(2), keys.len());
     text(&mut connect(0), "CLUSTER NODES");
-    assert_eq!([count(2), count(3)], [keys.len(); 2]);
+    assert_eq!(count(3), keys.len());
 
     let lower = usize::from(!old_map.lines().next().unwrap().contains("myself"));
     let (mut plain, mut halves) = (connect(0), [lower, 1 - lower].map(connect));

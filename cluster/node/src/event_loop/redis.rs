@@ -10,7 +10,7 @@ use annulus_net::address;
 use crate::context::answer::ConnectionKey;
 use crate::event_loop::ShardServer;
 use crate::frontend::redis::RedisHandler;
-use crate::frontend::redis::cluster::EarlierMaps;
+use crate::frontend::redis::cluster::{EarlierMaps, SeenAvailability};
 use crate::frontend::redis::database::databases;
 use crate::frontend::redis::info::{RedisTotals, Statistics};
 use crate::frontend::redis::script::cache::{RedisScripts, ShardScripts};
@@ -50,6 +50,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.cx.network.redis.cluster_port = Some(port);
         if self.cx.map.own() == 0 {
             self.connections.redis.earlier_maps.set(EarlierMaps::Missing(self.cx.now));
+            self.connections.redis.seen_availability = Some(SeenAvailability::default());
             self.connections.redis.start_periodic_work(self.cx.now);
         }
     }

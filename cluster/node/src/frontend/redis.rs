@@ -92,7 +92,7 @@ use crate::frontend::entry::{RequestHandler, admit};
 use crate::frontend::native::connections::Connections;
 use crate::frontend::native::sessions::Sessions;
 use crate::frontend::redis::change::ReplyContext;
-use crate::frontend::redis::cluster::EarlierMaps;
+use crate::frontend::redis::cluster::{EarlierMaps, SeenAvailability};
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::info::Statistics;
 use crate::frontend::redis::input::InputMemory;
@@ -148,6 +148,8 @@ pub(crate) struct RedisConnections {
     pub(crate) is_draining: bool,
     pub(crate) ports: ClusterPorts,
     pub(crate) earlier_maps: Rc<Cell<EarlierMaps>>,
+    /// Set on the first shard of a node that has a cluster port.
+    pub(crate) seen_availability: Option<SeenAvailability>,
     /// When [`RedisHandler::do_periodic_work`] is due, if there is any.
     periodic_at: Option<Instant>,
 }
@@ -173,6 +175,7 @@ impl RedisConnections {
             is_draining: false,
             ports: ClusterPorts::default(),
             earlier_maps: Rc::default(),
+            seen_availability: None,
             periodic_at: None,
         }
     }
@@ -721,6 +724,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     /// Goes on with the connections that have something to do.
     #[inline]
     pub(crate) fn resume(&mut self, wires: &mut dyn Wires) -> bool {
+        cluster::note_lost_nodes(self);
         if self.connections.redis.periodic_at.is_some_and(|at| at <= self.cx.now) {
             self.do_periodic_work(wires);
         }

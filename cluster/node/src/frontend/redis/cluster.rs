@@ -113,9 +113,36 @@ pub(super) fn note_map_read<D: Disk, R: Runtime>(
         nodes: live.ids(),
     };
     let is_new = handler.cx.network.map_readers.lock().note(client, map);
-    if is_new && handler.cx.schema.level() >= MAP_EXCHANGE_LEVEL {
+    // Without a client, each node makes the same observation itself.
+    if is_new && client.is_some() && handler.cx.schema.level() >= MAP_EXCHANGE_LEVEL {
         // The client need not wait, because every listing also requests this node's record.
         drop(live.confirm(handler.cx, &mut handler.replication.forwards, client, deadline));
+    }
+}
+
+/// The availability of the nodes when [`note_lost_nodes`] last ran.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SeenAvailability {
+    changes: u64,
+    node_count: usize,
+    live_count: usize,
+}
+
+/// Records the remaining nodes as a map when a node goes down. ioredis forgets such a node without reading the map.
+#[inline]
+pub(super) fn note_lost_nodes<D: Disk, R: Runtime>(handler: &mut RedisHandler<'_, D, R>) {
+    let Some(seen) = handler.connections.redis.seen_availability else { return };
+    let changes = handler.cx.health().availability_changes();
+    let node_count = handler.cx.server_info.welcome.nodes.len();
+    if (changes, node_count) == (seen.changes, seen.node_count) {
+        return;
+    }
+    let live_count = live_nodes(handler).ids().len();
+    handler.connections.redis.seen_availability =
+        Some(SeenAvailability { changes, node_count, live_count });
+    let has_clients = handler.cx.network.map_readers.lock().maps().next().is_some();
+    if has_clients && live_count < seen.live_count && has_majority(handler) {
+        note_map_read(handler, None);
     }
 }
 

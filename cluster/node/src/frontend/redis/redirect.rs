@@ -1,7 +1,8 @@
 //! Leads a Redis Cluster client to a node that its slot map lacks, by replying `MOVED`.
 //!
 //! Plain clients also use the cluster port, and cannot follow `MOVED`. No client announces its kind, but the keys show it:
-//! a cluster client sends only the slots that its map assigns to this node, whereas a plain client sends any.
+//! a cluster client sends only the slots that its map assigns to this node, whereas a plain client sends any. ioredis
+//! also sends the slots of a node to which it has lost its connection.
 //!
 //! Invariant: a connection is redirected only if its address has read a map, and many keys without an exception fit an
 //! outdated map that was read. Commands that closely follow on the same slot are redirected too, and so keep their order.
@@ -24,6 +25,8 @@ use crate::metadata::map_readers::SlotMap;
 const SLOTS_MIN: u32 = 24;
 /// The different slots of other nodes that it must have used since the last decision.
 const FOREIGN_SLOTS_MIN: u32 = 10;
+/// The different slots of a lost node that it must have used, and none of a third node.
+const LOST_SLOTS_MIN: u32 = 20;
 /// Most redirections for one change of the map. Some clients reload their map only after several, and some never do.
 const REDIRECTIONS_MAX: u32 = 8;
 /// A redirection ends when its slot has not been used for this time, or after the longest time.
@@ -36,13 +39,38 @@ pub(super) struct SlotUsage {
     /// The changes of availability and the number of nodes, which identify the map cheaply.
     map: (u64, usize),
     own: Range<usize>,
-    /// The smallest range that contains all used slots.
-    span: Range<usize>,
-    /// One bit for each used slot, modulo 128.
-    all: u128,
-    foreign: u128,
+    all: SlotSet,
+    foreign: SlotSet,
+    /// The foreign slots since the last decision.
+    recent: SlotSet,
     redirections: u32,
     last: Option<Redirection>,
+}
+
+/// A summary of some slots.
+#[derive(Debug, Default)]
+struct SlotSet {
+    /// The smallest range that contains all of them.
+    span: Range<usize>,
+    /// One bit for each, modulo 128.
+    bits: u128,
+}
+
+impl SlotSet {
+    fn insert(&mut self, slot: usize) {
+        let start = if self.bits == 0 { slot } else { self.span.start.min(slot) };
+        self.span = start..self.span.end.max(slot + 1);
+        self.bits |= 1 << (slot % 128);
+    }
+
+    /// A lower bound.
+    fn count(&self) -> u32 {
+        self.bits.count_ones()
+    }
+
+    fn is_within(&self, slots: &Range<usize>) -> bool {
+        slots.start <= self.span.start && self.span.end <= slots.end
+    }
 }
 
 #[derive(Debug)]
@@ -75,33 +103,34 @@ impl SlotUsage {
             let own = cluster::own_share(handler).map_or(0..SLOTS, Share::slots);
             *self = SlotUsage { map, own, ..SlotUsage::default() };
         }
-        let is_plain = self.span.len() > SLOTS / 2 && self.last.is_none();
+        let is_plain = self.all.span.len() > SLOTS / 2
+            && self.foreign.span.len() > SLOTS.div_ceil(3)
+            && self.last.is_none();
         if is_plain || self.own.len() == SLOTS {
             return None;
         }
         let key = arguments.get(table::find(arguments.get(0))?.keys(arguments).next()?);
         let slot = usize::from(cluster::slot_of(key));
-        let start = if self.all == 0 { slot } else { self.span.start.min(slot) };
-        self.span = start..self.span.end.max(slot + 1);
-        self.all |= 1 << (slot % 128);
+        self.all.insert(slot);
         if self.own.contains(&slot) {
             return None;
         }
-        self.foreign |= 1 << (slot % 128);
+        self.foreign.insert(slot);
+        self.recent.insert(slot);
         self.last.take_if(|it| {
             now.nanos_since(it.used) > QUIET_NANOS
                 || now.nanos_since(it.began) > REDIRECTION_NANOS_MAX
         });
         if self.last.is_none()
-            && self.all.count_ones() >= SLOTS_MIN
-            && self.foreign.count_ones() >= FOREIGN_SLOTS_MIN
+            && self.all.count() >= SLOTS_MIN
+            && self.recent.count() >= FOREIGN_SLOTS_MIN
             && self.redirections < REDIRECTIONS_MAX
         {
             let error = self.moved(handler, client?, slot);
             if error.is_some() && !ports::are_current(handler) {
                 return Some(Detour::NeedsPorts);
             }
-            self.foreign = 0;
+            self.recent = SlotSet::default();
             self.last = Some(Redirection { slot, error: error?, began: now, used: now });
             self.redirections += 1;
         }
@@ -119,17 +148,18 @@ impl SlotUsage {
         slot: usize,
     ) -> Option<String> {
         let (members, network) = (cluster::members(handler), &handler.cx.network);
-        let (owner, ..) = cluster::ranges(&members).find(|(_, _, last)| slot <= *last)?;
+        let (owner, first, last) = cluster::ranges(&members).find(|(_, _, last)| slot <= *last)?;
+        let has_lost_owner = members.len() > 2
+            && self.foreign.count() >= LOST_SLOTS_MIN
+            && self.foreign.is_within(&(first..last + 1));
         let fits = |map: &SlotMap| {
             // Every key fits the map of a single node.
             let share = Share::of(network.topology.own().0, &map.nodes).filter(|it| it.count > 1);
-            share
-                .map(Share::slots)
-                .is_some_and(|it| it.start <= self.span.start && self.span.end <= it.end)
+            share.map(Share::slots).is_some_and(|it| self.all.is_within(&it))
         };
         let reads = network.map_readers.lock();
         let is_outdated = reads.last_of(Some(client)).is_some()
-            && reads.maps().any(|map| !map.contains(owner.id) && fits(map));
+            && reads.maps().any(|map| !map.contains(owner.id) && (has_lost_owner || fits(map)));
         (is_outdated && handler.cx.can(NodeId(owner.id), TAKES_FORWARDS, None))
             .then(|| format!("MOVED {slot} {}:{}", owner.host, owner.port))
     }

@@ -1,5 +1,7 @@
 //! `annulus add`, `watch` and `lock`.
 
+#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
+
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Stdio};
 

@@ -1,7 +1,5 @@
 //! Drives that fail or are late while no operator acts, and shards behind links.
 
-#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
-
 use std::fs;
 use std::path::Path;
 use std::process::Command;

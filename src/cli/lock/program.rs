@@ -56,7 +56,6 @@ impl Program {
     }
 
     /// Parents come before their children.
-    #[expect(clippy::disallowed_methods, reason = "a tool may block; no shard runs here")]
     fn processes(&self) -> Vec<pid_t> {
         let with_parent = |entry: std::fs::DirEntry| {
             let pid = entry.file_name().to_str()?.parse().ok()?;

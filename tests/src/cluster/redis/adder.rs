@@ -138,8 +138,7 @@ impl Adder {
             }
             Event::Reply(reply) => {
                 let call = &mut calls[awaited.take().expect("a request is in flight")];
-                (call.outcome, call.replied) =
-                    (outcome_of(reply.status, &reply.body.to_vec()), now);
+                (call.outcome, call.replied) = (outcome_of(reply.status, reply.body), now);
             }
             Event::Goodbye { .. } | Event::OldMap { .. } | Event::TimedOut { .. } => {}
         };

@@ -60,7 +60,11 @@ fn each_condition_takes_exactly_its_abilities() {
         Fault::AwaitingNodes => SCANS | VOTES_ON_KEYS,
         Fault::Behind => CAUGHT_UP,
         Fault::MetadataOutdated | Fault::DiskSlow => prompt,
-        Fault::DiskLow | Fault::Stopping | Fault::MajorityLost | Fault::ReplicasLost => 0,
+        Fault::DiskLow
+        | Fault::RebuildPending
+        | Fault::Stopping
+        | Fault::MajorityLost
+        | Fault::ReplicasLost => 0,
     };
     rows.extend(Fault::ALL.iter().map(|fault| (vec![Report(*fault)], taken_by(*fault))));
     for (changes, taken) in rows {

@@ -9,7 +9,6 @@ mod memory;
 mod permissions;
 mod rename;
 mod scripts;
-mod tracking;
 mod transactions;
 
 use std::io::{Read as _, Write as _};

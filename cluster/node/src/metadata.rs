@@ -12,7 +12,6 @@ pub mod acceptor;
 #[doc(hidden)]
 pub mod authority;
 pub mod compression;
-pub(crate) mod map_readers;
 pub mod member_commands;
 pub mod members;
 pub mod namespaces;

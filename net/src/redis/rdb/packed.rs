@@ -8,6 +8,8 @@
 //!
 //! Invariant: every access is checked, and `None` means that the bytes are invalid. Pure.
 
+use std::collections::BTreeSet;
+
 use super::entry::{Field, HashBuilder};
 
 const END: u8 = 0xff;
@@ -22,7 +24,8 @@ pub(super) enum Packing {
     ListpackWithExpiry,
 }
 
-/// Adds the fields of a packed hash.
+/// Adds the fields of a packed hash. Stops after a field that makes the caller refuse the hash, because a few compressed
+/// bytes can contain a million fields.
 pub(super) fn unpack(bytes: &[u8], packing: Packing, hash: &mut HashBuilder) -> Option<()> {
     let mut rest = Cursor(bytes);
     match packing {
@@ -31,6 +34,7 @@ pub(super) fn unpack(bytes: &[u8], packing: Packing, hash: &mut HashBuilder) -> 
         Packing::Ziplist => drop(rest.take(6)?),
         Packing::Listpack | Packing::ListpackWithExpiry => drop(rest.take(2)?),
     }
+    let mut names = BTreeSet::new();
     while rest.0 != [END] {
         let (name, value) = match packing {
             Packing::Zipmap => rest.zipmap_pair()?,
@@ -42,7 +46,11 @@ pub(super) fn unpack(bytes: &[u8], packing: Packing, hash: &mut HashBuilder) -> 
             let time: i64 = String::from_utf8(rest.listpack_element()?).ok()?.parse().ok()?;
             expiry_unix_ms = (time != 0).then_some(time);
         }
+        let is_refused = hash.room() == 0 || !names.insert(name.clone());
         hash.push(Field { name, value, expiry_unix_ms });
+        if is_refused {
+            break;
+        }
     }
     Some(())
 }

@@ -150,3 +150,16 @@ fn inspect_accounts_for_moved_and_linked_shards() {
     fs::remove_dir_all(root.join("b")).unwrap();
     expect(&["a"], 1, "a/shard-001");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn accepting_a_loss_keeps_a_drive_that_has_returned() {
+    let dir = scratch();
+    let (root, volume) = (dir.path(), Volume::mount(&dir.path().join("second")));
+    let b = volume.mount_again(&root.join("b"));
+    let (setup, node, others) = cluster(root);
+    drop((node, b));
+    setup.start().terminate();
+    let _b = volume.mount_again(&root.join("b"));
+    assert_complete(&setup.accepting_loss().start(), &others[0]);
+}

@@ -100,7 +100,7 @@ pub(super) async fn recover(
     if is_replicated || !node.config().accept_loss {
         found.require_logs(&Boots::load(primary)?.unwrap_or_default())?;
     }
-    if is_replicated && node.config().accept_loss {
+    if is_replicated && node.config().accept_loss && !found.has_returned_shard() {
         // A partition whose every record was lost looks new.
         replacement::write(primary, Stage::Rebuilding)?;
     }

@@ -154,6 +154,11 @@ impl<'a> Inventory<'a> {
         !self.used_dirs().into_iter().all(first_start::has_failed)
     }
 
+    /// Whether a missing shard is back. Until the table records that, any stage but `Unconfirmed` would disown the shard.
+    pub(super) fn has_returned_shard(&self) -> bool {
+        self.shards.iter().flatten().any(|it| it.provenance(&self.table) == Provenance::Returned)
+    }
+
     /// Refuses a shard that has served and has no commit log. The engine would take it for a new one.
     pub(super) fn require_logs(&self, boots: &Boots) -> Result<(), NodeError> {
         for shard in self.shards.iter().flatten() {

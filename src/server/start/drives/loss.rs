@@ -106,10 +106,8 @@ pub(super) async fn replace_shards(
         for dir in found.used_dirs() {
             found.table.save(dir).map_err(NodeError::file(dir))?;
         }
-        replacement::write(
-            primary,
-            if config.accept_loss { Stage::Rebuilding } else { Stage::Unconfirmed },
-        )?;
+        let is_final = config.accept_loss && !found.has_returned_shard();
+        replacement::write(primary, if is_final { Stage::Rebuilding } else { Stage::Unconfirmed })?;
     } else {
         tracing::warn!(shards, "replacing lost shards with empty ones");
     }

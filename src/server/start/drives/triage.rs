@@ -136,7 +136,23 @@ fn examine(dir: &Path) -> Result<DriveContent, SkipReason> {
 }
 
 fn newest_table(contents: &[Result<DriveContent, SkipReason>]) -> Option<DriveTable> {
-    contents.iter().flatten().map(|it| &it.table).max_by_key(|it| it.generation).cloned()
+    let drives = || contents.iter().flatten();
+    // A replaced drive raises its own generation if the node starts with it alone while the other nodes are down.
+    let valid = drives().filter(|old| !drives().any(|new| has_replaced(new, old)));
+    valid.map(|it| &it.table).max_by_key(|it| it.generation).cloned()
+}
+
+/// Whether `new` contains the confirmed successor of a shard on `old`, and has disowned all shards of that drive.
+fn has_replaced(new: &DriveContent, old: &DriveContent) -> bool {
+    let has_successor = |shard: &FoundShard| {
+        new.shards.iter().any(|it| {
+            !it.is_substitute
+                && it.identity.shard == shard.identity.shard
+                && it.directory.created_us > shard.directory.created_us
+        })
+    };
+    old.shards.iter().any(|it| !it.is_substitute && has_successor(it))
+        && old.shards.iter().all(|it| it.provenance(&new.table) == Provenance::Outdated)
 }
 
 /// Whether the working drives belong to a node that has served in a cluster, and may still do so.

@@ -57,10 +57,10 @@ pub(super) fn run(dirs: &[PathBuf], config: &Config) -> Vec<SkippedDrive> {
         let is_outdated = |it: &FoundShard| it.provenance(&table) == Provenance::Outdated;
         let reason = match content.map(|it| it.shards) {
             Err(reason) => Some(reason),
+            Ok(_) if restart::has_given_up(dir) => Some(SkipReason::GivenUp),
             Ok(shards) if shards.is_empty() => {
                 is_unmounted(dir, &table).then_some(SkipReason::NotMounted)
             }
-            Ok(_) if restart::has_given_up(dir) => Some(SkipReason::GivenUp),
             Ok(shards) => (table.has_skipped(dir) && shards.iter().all(is_outdated))
                 .then_some(SkipReason::Outdated),
         };

@@ -94,7 +94,9 @@ impl KeyOp {
         let present =
             Timestamp::new(wall, 0).max(head.map_or(Timestamp::ZERO, |head| head.stored.0));
         match self.earlier(memory, once, head.copied()) {
-            Earlier::Made(version) if self.needed == 0 => Some(Ended::Written(version, answers)),
+            Earlier::Made(version) if self.needed == 0 && self.goal.allows_ballot(present) => {
+                Some(Ended::Written(version, answers))
+            }
             Earlier::Never
                 if self.sent.is_none()
                     && (!expect.holds(head, wall) || self.declined == Some(found))

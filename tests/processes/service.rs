@@ -77,7 +77,14 @@ fn drained_node_with_a_failed_drive_exits_successfully() {
     volumes[1].fail();
     node.await_log("the disk has failed");
     for key in 0..20 {
-        let _ = annulus(["put", &key.to_string(), "value", "--timeout=200ms", "--addr", &node.client.to_string()]);
+        let _ = annulus([
+            "put",
+            &key.to_string(),
+            "value",
+            "--timeout=200ms",
+            "--addr",
+            &node.client.to_string(),
+        ]);
     }
     let _ = node.cli(&["drain", "1", "--for", "1h", "--force"]).expect_code(0);
     assert!(node.wait(TIMEOUT).unwrap().success(), "{}", node.stderr());

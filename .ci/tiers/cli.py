@@ -19,7 +19,7 @@ from pathlib import Path
 from . import changes, runner, sources
 from .release import SOAK_S, Progress, long_steps, soak_step
 from .runner import Outcome, Result, RunError, Step
-from .steps import BUILD, QUICK, STEPS, VM
+from .steps import BUILD, QUICK, RELEASE_ONLY, STEPS, VM
 
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or "target")
 LOGS = TARGET / "ci"
@@ -83,7 +83,7 @@ def steps_of(arguments: argparse.Namespace) -> list[Step]:
         steps = [step for step in (*STEPS, VM) if step.name in arguments.names]
     elif arguments.tier == "release":
         # That step only warns. The batches of seeds replace it.
-        steps = [step for step in STEPS if step.name != "new-seeds"]
+        steps = [step for step in (*STEPS, *RELEASE_ONLY) if step.name != "new-seeds"]
         steps.append(soak_step(arguments.soak))
     elif arguments.tier == "changed":
         base = arguments.base or changes.default_base()

@@ -93,6 +93,7 @@ STEPS = (
     client_suite("rust", *RUST_DRIVER, "docs/using/rust.md"),
     client_suite("faults", *WHEEL, "net/go/*", "net/java/*", "tests/src/bin/driver_faults/*", "tests/porcupine/*"),
     client_suite("redis", "net/src/*redis*", "cluster/node/*redis*"),
+    client_suite("restart", "cluster/node/*redis*", "cluster/node/*/map_readers.rs", "cluster/node/*/live_nodes.rs"),
     client_suite("bucket", *crates("cluster/backup")),
     client_suite("pages", *WHEEL, "docs/using/*.md", "docs/get-started.md"),
     Step(
@@ -160,6 +161,7 @@ STEPS = (
 
 # Too slow for the full run, because the VM may have to be emulated.
 VM = Step("vm", Lane.MAIN, 'tests/vm/run.sh "$built"')
+RELEASE_ONLY = (client_suite("frameworks"),)
 
 QUICK = (
     *(step for step in STEPS if step.name in ("format", "clippy", "tidy")),

@@ -5,17 +5,19 @@ usage() {
     cat >&2 <<'USAGE'
 usage: tests/clients/run.sh PROGRAM [SUITE...]
 
-PROGRAM is the `annulus` of `cargo test --workspace --no-run`. All suites but the last run by default.
+PROGRAM is the `annulus` of `cargo test --workspace --no-run`. All suites but the last two run by default.
 
-  python   the wheel, its tests, the conformance kit, and a comparison of items with SQLite
-  go       the Go driver's lints and tests, and the conformance kit
-  java     the same for the Java driver
-  rust     the first example of docs/using/rust.md
-  faults   the conformance kit with broken drivers, and all four drivers and their locks while nodes fail
-  redis    Redis clients and tools, and a comparison with Redis
-  bucket   backups in an S3 bucket
-  pages    the Python and JavaScript examples of the manual
-  soak     all four drivers, backups and repeated faults for SOAK_SECONDS (default 1800)
+  python      the wheel, its tests, the conformance kit, and a comparison of items with SQLite
+  go          the Go driver's lints and tests, and the conformance kit
+  java        the same for the Java driver
+  rust        the first example of docs/using/rust.md
+  faults      the conformance kit with broken drivers, and all four drivers and their locks while nodes fail
+  redis       Redis clients and tools, and a comparison with Redis
+  bucket      backups in an S3 bucket
+  pages       the Python and JavaScript examples of the manual
+  restart     Redis clients of Python and Node.js through a rolling restart
+  frameworks  the same for Jedis, Lettuce, Spring Boot, go-redis and rueidis
+  soak        all four drivers, backups and repeated faults for SOAK_SECONDS (default 1800)
 USAGE
     exit 2
 }
@@ -148,6 +150,40 @@ suite_redis() {
     echo "ok redis-benchmark and redis-cli"
 }
 
+# through_restart COMMAND...: see restart/run.py.
+through_restart() {
+    python_env "$here/requirements-redis.txt"
+    timeout --kill-after=10 1200 python "$here/restart/run.py" "$annulus" "$@"
+}
+
+suite_restart() {
+    # The programs of `frameworks` take long to build, but not to lint.
+    need checkstyle
+    need_go
+    checkstyle -c "$root/net/java/checkstyle.xml" "$here/restart/java"
+    gofmt -l "$here/restart/go" | diff /dev/null -
+    use_npm_packages
+    cp "$here"/restart/clients.{py,mjs} .
+    through_restart "python clients.py" "node clients.mjs"
+}
+
+suite_frameworks() {
+    local name
+    need mvn:maven javac:default-jdk-headless
+    need_go
+    name="jars-$(digest <"$here/restart/java/pom.xml")"
+    cached "$name" locked maven install_jars
+    ln -s "$cache/$name" jars
+    javac -Xlint:all,-classfile,-path -Werror -proc:none -cp 'jars/*' -d classes "$here"/restart/java/*.java
+    CGO_ENABLED=0 go build -C "$here/restart/go" -buildvcs=false -gcflags=all=-dwarf=false -o "$PWD/go-clients"
+    through_restart ./go-clients "java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -cp classes:jars/* restart.Clients"
+}
+
+install_jars() {
+    cp "$here/restart/java/pom.xml" . &&
+        mvn --batch-mode --quiet -Dmaven.repo.local="$cache/maven" dependency:copy-dependencies -DoutputDirectory="$1"
+}
+
 # The bucket's server answers lists in pages.
 suite_bucket() {
     need curl
@@ -199,7 +235,7 @@ run_suite() (
 annulus="$(realpath "$1")"
 built="$(dirname "$annulus")"
 shift
-[ $# -gt 0 ] || set -- python go java rust faults redis bucket pages
+[ $# -gt 0 ] || set -- python go java rust faults redis bucket pages restart
 for suite in "$@"; do declare -F "suite_$suite" >/dev/null || usage; done
 
 here="$(cd "$(dirname "$0")" && pwd)"

@@ -9,6 +9,7 @@ mod memory;
 mod permissions;
 mod rename;
 mod scripts;
+mod tracking;
 mod transactions;
 
 use std::io::{Read as _, Write as _};

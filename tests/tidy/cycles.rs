@@ -17,8 +17,7 @@ const KNOWN_CYCLES: &[&str] = &[
     "cluster/node/src/context/: done sizes",
     "cluster/node/src/frontend/: access clients entry handler native redis",
     "cluster/node/src/frontend/native/: connections in_order pages sessions work",
-    "cluster/node/src/frontend/redis/: change cluster error key_command quota script session step \
-        transaction walk",
+    "cluster/node/src/frontend/redis/: change error key_command quota script session step transaction",
     "cluster/node/src/frontend/redis/: permissions single_key",
     "cluster/node/src/frontend/redis/: connection scripting",
     "cluster/node/src/frontend/redis/script/: interpreter library reply sandbox",

@@ -50,10 +50,10 @@ pub use crate::context::mesh::{Message, MovesReport, Peers, ShardMap};
 pub use crate::context::quotas::NodeQuotas;
 pub use crate::event_loop::{Changes, ShardServer, ShardServerOptions};
 pub use crate::frontend::redis::info::RedisTotals;
-pub use crate::frontend::redis::map_readers::RedisMapReaders;
 pub use crate::frontend::redis::script::CpuClock;
 pub use crate::frontend::redis::script::cache::RedisScripts;
 pub use crate::frontend::{Verdict, Wires};
+pub use crate::metadata::map_readers::RedisMapReaders;
 pub use crate::replication::ReplicationOptions;
 pub use crate::replication::requests::feed::FeedRule;
 // For the program and for backups; not a stable interface.

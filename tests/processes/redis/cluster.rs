@@ -208,11 +208,7 @@ fn cluster_keeps_serving_without_one_node() {
     clients[0].expect_replies("GET together", "$3|120");
     // Clients of clusters find all nodes, and each key at one of them.
     let mut members = cluster.clone().map(|address| Client::new(address.parse().unwrap()));
-    eventually("all are in the slots", Duration::from_secs(20), || {
-        let is_complete = members[2].line("CLUSTER SLOTS") == "*3";
-        members[2] = Client::new(cluster[2].parse().unwrap());
-        is_complete
-    });
+    wait_for_slot_map(&cluster, 3);
     for key in 0..50 {
         assert_eq!(members[key % 3].line(&format!("SET key:{key} 1")), "+OK");
     }
@@ -231,8 +227,6 @@ fn cluster_keeps_serving_without_one_node() {
     assert!(count >= 200, "{count}");
 }
 
-const OUTDATED_MAP: &str = "-CLUSTERDOWN cannot list keys: the slot map has changed";
-
 /// The reply to DBSIZE, which is repeated after an error as a cluster client would.
 fn count_keys(client: &mut Client) -> usize {
     let mut reply = String::new();
@@ -243,13 +237,19 @@ fn count_keys(client: &mut Client) -> usize {
     reply[1..].parse().unwrap()
 }
 
-/// Waits until the slot map of each address contains this number of nodes.
+/// Waits until the slot map of each address contains this number of nodes, without reading the map.
 fn wait_for_slot_map(addresses: &[String], nodes: usize) {
     for address in addresses {
         eventually("the slot map is complete", PATIENCE, || {
-            Client::new(address.parse().unwrap()).line("CLUSTER SLOTS") == format!("*{nodes}")
+            let info = text(&mut Client::new(address.parse().unwrap()), "CLUSTER INFO");
+            info.contains(&format!("cluster_size:{nodes}"))
         });
     }
+}
+
+fn text(client: &mut Client, line: &str) -> String {
+    let size: usize = client.line(line)[1..].parse().unwrap();
+    client.read(size + 2)
 }
 
 /// Adds the keys of one SCAN reply to `found`, and returns the next cursor.
@@ -263,16 +263,16 @@ fn scan_page(client: &mut Client, cursor: &str, found: &mut Vec<String>) -> Stri
     next
 }
 
-/// No node replies MOVED, so a client with an outdated map used to get the keys of only some slots without an error.
+/// A client with an outdated map used to get the keys of only some slots without an error.
 #[test]
 #[ignore = "slow"]
-fn cluster_listing_is_complete_or_refused_after_the_slot_map_changes() {
+fn cluster_client_with_an_outdated_map_lists_all_keys_and_is_redirected() {
     let dir = scratch();
-    let ([_first, _second, third], redis, cluster) = three(&dir);
+    let ([first, second, third], redis, cluster) = three(&dir);
     let connect = |node: usize| Client::new(cluster[node].parse().unwrap());
     let mut writer = Client::new(redis[0].parse().unwrap());
     wait_for_all_partitions(&mut writer);
-    let keys: Vec<String> = (100..300).map(|number| format!("key:{number}")).collect();
+    let keys: Vec<String> = (100..500).map(|number| format!("key:{number}")).collect();
     for key in &keys {
         eventually("the key is written", PATIENCE, || {
             writer.line(&format!("SET {key} v")) == "+OK"
@@ -280,47 +280,76 @@ fn cluster_listing_is_complete_or_refused_after_the_slot_map_changes() {
     }
     wait_until_dispensable(&third, &mut writer);
     wait_for_slot_map(&cluster, 3);
-    let mut idle = connect(0);
-    idle.expect_replies("PING", "+PONG");
+    let count = |nodes: usize| (0..nodes).map(|it| count_keys(&mut connect(it))).sum::<usize>();
+    let finish_scan = |node: usize, mut cursor: String, found: &mut Vec<String>| {
+        while cursor != "0" {
+            assert!(cursor.parse::<u64>().unwrap() < 1 << 53, "{cursor}");
+            cursor = scan_page(&mut connect(node), &cursor, found);
+        }
+        found.sort();
+    };
+    assert_eq!(count(3), keys.len());
+    let (mut early, mut found) = (Vec::new(), Vec::new());
+    let early_cursor = scan_page(&mut connect(1), "0", &mut early);
 
     let stopped = third.terminate().0;
     wait_for_slot_map(&cluster[..2], 2);
-    let (mut clients, mut found) = ([0, 1].map(connect), Vec::new());
-    assert_eq!(clients.iter_mut().map(count_keys).sum::<usize>(), keys.len());
-    let cursors = clients.each_mut().map(|client| scan_page(client, "0", &mut found));
-    let mut outdated = ["DBSIZE", "KEYS *", "SCAN 0"].map(|line| (connect(1), line));
-    outdated.iter_mut().for_each(|(client, _)| client.expect_replies("PING", "+PONG"));
+    let connect_as = |library: &str, node: usize| {
+        let mut client = connect(node);
+        client.expect_replies(&format!("CLIENT SETINFO LIB-NAME {library}"), "+OK");
+        client
+    };
+    let [old_map, _] =
+        [connect(0), connect_as("routing", 0)].map(|mut it| text(&mut it, "CLUSTER NODES"));
+    assert_eq!(count(2), keys.len());
+    let cursors = [0, 1].map(|node| scan_page(&mut connect(node), "0", &mut found));
 
-    let _third = stopped.start();
+    let third = stopped.start();
+    third.await_ready();
     wait_for_slot_map(&cluster, 3);
-    for (client, line) in &mut outdated {
-        client.expect_replies("GET key:100", "$1|v");
-        let reply = client.line(line);
-        assert!(reply.starts_with(OUTDATED_MAP), "{line}: {reply}");
-    }
-    // The map has changed back, but the client of this connection may have read it from another node in between.
-    assert!(idle.line("DBSIZE").starts_with(OUTDATED_MAP));
-    let counts = [&mut idle, &mut outdated[0].0, &mut connect(2)].map(count_keys);
-    assert_eq!(counts.iter().sum::<usize>(), keys.len(), "{counts:?}");
+    assert_eq!([count(2), count(3)], [keys.len(); 2]);
+    (0..).zip(cursors).for_each(|(node, cursor)| finish_scan(node, cursor, &mut found));
+    assert_eq!(found, keys);
+    // This SCAN began with a third of the slots, and can no longer rely on the other nodes.
+    finish_scan(1, early_cursor, &mut early);
+    early.dedup();
+    assert_eq!(early, keys);
 
-    // This address has read the map of two nodes, on a connection that is closed by now.
-    assert!(connect(1).line("DBSIZE").starts_with(OUTDATED_MAP));
-    assert!(!connect(1).line("DBSIZE").starts_with(OUTDATED_MAP));
-
-    // A SCAN that began with two nodes continues with their slots, also on a new connection.
-    for (mut client, mut cursor) in [connect(0), connect(1)].into_iter().zip(cursors) {
-        while cursor != "0" {
-            assert!(cursor.parse::<u64>().unwrap() < 1 << 53, "{cursor}");
-            cursor = scan_page(&mut client, &cursor, &mut found);
-        }
+    // The old map is not forgotten when its nodes restart.
+    let _restarted = [first, second].map(|node| {
+        let node = node.terminate().0.start();
+        node.await_ready();
+        wait_for_slot_map(&cluster, 3);
+        node
+    });
+    assert_eq!(count(2), keys.len());
+    text(&mut connect(0), "CLUSTER NODES");
+    assert_eq!(count(3), keys.len());
+    // Another process on this host may still use the old map.
+    found.clear();
+    for node in 0..2 {
+        let cursor = scan_page(&mut connect(node), "0", &mut found);
+        finish_scan(node, cursor, &mut found);
     }
-    found.sort();
+    found.dedup();
     assert_eq!(found, keys);
 
-    // A connection that has read the new map is not refused.
-    let size: usize = clients[0].line("CLUSTER NODES")[1..].parse().unwrap();
-    clients[0].read(size + 2);
-    assert!(!clients[0].line("DBSIZE").starts_with(OUTDATED_MAP));
+    let lower = usize::from(!old_map.lines().next().unwrap().contains("myself"));
+    let connect_both = |library| [lower, 1 - lower].map(|node| connect_as(library, node));
+    let (mut plain, mut halves) = (connect_as("routing", 0), connect_both("routing"));
+    // The keys of these plain clients happen to fit the old map.
+    let mut similar = [connect_both("plain"), [lower, 1 - lower].map(connect)];
+    eventually("only the cluster client is redirected", PATIENCE, || {
+        keys.iter().any(|key| {
+            assert!(!plain.line(&format!("EXISTS {key}")).starts_with("-MOVED"));
+            let slot: usize = plain.line(&format!("CLUSTER KEYSLOT {key}"))[1..].parse().unwrap();
+            for clients in &mut similar {
+                assert!(!clients[slot / 8192].line(&format!("EXISTS {key}")).starts_with("-MOVED"));
+            }
+            halves[slot / 8192].line(&format!("EXISTS {key}"))
+                == format!("-MOVED {slot} {}", cluster[2])
+        })
+    });
 }
 
 /// redis-py keeps the replies that it has, and after a failure repeats a listing only on the other nodes of the new map.

@@ -10,13 +10,13 @@ use annulus_net::address;
 use crate::context::answer::ConnectionKey;
 use crate::event_loop::ShardServer;
 use crate::frontend::redis::RedisHandler;
-use crate::frontend::redis::cluster::map_version;
+use crate::frontend::redis::cluster::{EarlierMaps, SeenAvailability};
 use crate::frontend::redis::database::databases;
 use crate::frontend::redis::info::{RedisTotals, Statistics};
-use crate::frontend::redis::map_readers::RedisMapReaders;
 use crate::frontend::redis::script::cache::{RedisScripts, ShardScripts};
 use crate::frontend::redis::session::RedisSession;
 use crate::frontend::{Verdict, Wires};
+use crate::metadata::map_readers::RedisMapReaders;
 use crate::metadata::namespaces::Mode;
 
 impl<D: Disk, R: Runtime> ShardServer<D, R> {
@@ -48,11 +48,16 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let distance = i32::from(port) - i32::from(client_port.unwrap_or(address::CLIENT_PORT));
         self.connections.redis.ports.distance = distance;
         self.cx.network.redis.cluster_port = Some(port);
+        if self.cx.map.own() == 0 {
+            self.connections.redis.earlier_maps.set(EarlierMaps::Missing(self.cx.now));
+            self.connections.redis.seen_availability = Some(SeenAvailability::default());
+            self.connections.redis.start_periodic_work(self.cx.now);
+        }
     }
 
     /// Records there which clients read the slot map. All shards of a node get the same `readers`.
     pub fn share_redis_map_readers(&mut self, readers: Arc<RedisMapReaders>) {
-        self.connections.redis.map_readers = readers;
+        self.cx.network.map_readers = readers;
     }
 
     /// Adds an accepted connection that speaks the Redis protocol.
@@ -62,7 +67,6 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         from: Option<IpAddr>,
         is_of_cluster: bool,
     ) {
-        let map_version = is_of_cluster.then(|| map_version(&self.redis()));
         let redis = &mut self.connections.redis;
         redis.next_id += 1;
         let id = redis.next_id << 8 | u64::from(self.cx.map.own());
@@ -72,7 +76,6 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             session.set_address(from.to_canonical());
         }
         session.client.is_of_cluster = is_of_cluster;
-        session.client.map_version = map_version.unwrap_or_default();
         session.is_closing = redis.is_draining;
         session.busy_at = self.cx.now;
         session.quota.connection = Some(connection);

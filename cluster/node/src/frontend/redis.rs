@@ -14,7 +14,8 @@
 //! `memory.rs` the connections that wait for memory, `permissions.rs` who may run what, `quota.rs` how much,
 //! `error.rs` why a command is refused. `table.rs` lists all commands, `scripting.rs` begins those of `extended.rs`,
 //! `script.rs` runs Lua scripts, `turns.rs` decides whose script runs next, and `script_sharing.rs` exchanges
-//! scripts with the other nodes.
+//! scripts with the other nodes. `screening.rs` redirects commands and guards client-side caches, and `listing.rs`
+//! divides a listing among the nodes.
 //!
 //! Invariant: every command gets one reply, in its order. A command that may not begin yet stays in the session.
 
@@ -32,7 +33,7 @@ pub(crate) mod input;
 mod key_command;
 mod keys;
 pub(crate) mod lateness;
-pub(crate) mod map_readers;
+mod listing;
 mod memory;
 mod message;
 mod operation;
@@ -41,7 +42,9 @@ mod permissions;
 pub(crate) mod ports;
 pub(crate) mod queue;
 mod quota;
+mod redirect;
 pub(crate) mod route;
+mod screening;
 pub(crate) mod script;
 pub(crate) mod script_sharing;
 mod scripting;
@@ -51,14 +54,16 @@ pub(super) mod slow_client;
 mod slowlog;
 mod step;
 mod table;
+mod tracking;
 pub(crate) mod transaction;
 mod transfer;
 mod turns;
 pub(crate) mod walk;
 mod watch;
 
+use std::cell::Cell;
 use std::ops::Range;
-use std::sync::Arc;
+use std::rc::Rc;
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::KEY_SIZE_MAX;
@@ -87,10 +92,10 @@ use crate::frontend::entry::{RequestHandler, admit};
 use crate::frontend::native::connections::Connections;
 use crate::frontend::native::sessions::Sessions;
 use crate::frontend::redis::change::ReplyContext;
+use crate::frontend::redis::cluster::{EarlierMaps, SeenAvailability};
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::info::Statistics;
 use crate::frontend::redis::input::InputMemory;
-use crate::frontend::redis::map_readers::RedisMapReaders;
 use crate::frontend::redis::operation::{condition_level, get};
 use crate::frontend::redis::permissions::authorize;
 use crate::frontend::redis::ports::ClusterPorts;
@@ -111,7 +116,7 @@ use crate::replication::Replication;
 /// Operations of all connections of a shard above which each connection has only one in flight. That keeps long
 /// pipelines below the limits at which other shards and nodes refuse requests.
 const SHARD_OPERATIONS_MAX: u32 = 3072;
-/// Interval of the check for connections that make no progress, in nanoseconds.
+/// Interval of the check for connections that make no progress, and of other periodic work, in nanoseconds.
 const SWEEP_NANOS: u64 = 100_000_000;
 
 /// The Redis connections of a shard.
@@ -142,7 +147,11 @@ pub(crate) struct RedisConnections {
     pub(crate) next_id: u64,
     pub(crate) is_draining: bool,
     pub(crate) ports: ClusterPorts,
-    pub(crate) map_readers: Arc<RedisMapReaders>,
+    pub(crate) earlier_maps: Rc<Cell<EarlierMaps>>,
+    /// Set on the first shard of a node that has a cluster port.
+    pub(crate) seen_availability: Option<SeenAvailability>,
+    /// When [`RedisHandler::do_periodic_work`] is due, if there is any.
+    periodic_at: Option<Instant>,
 }
 
 impl RedisConnections {
@@ -165,17 +174,23 @@ impl RedisConnections {
             next_id: 0,
             is_draining: false,
             ports: ClusterPorts::default(),
-            map_readers: Arc::default(),
+            earlier_maps: Rc::default(),
+            seen_availability: None,
+            periodic_at: None,
         }
     }
 
     /// When [`RedisHandler::resume`] must be called even if nothing arrives.
     pub(crate) fn next_timeout(&self, now: Instant) -> Option<Instant> {
         let sweep = (!self.waiting.is_empty()).then(|| now.after_nanos(SWEEP_NANOS));
-        [self.queues.next_timeout(now), self.statistics.next_timeout(), sweep]
+        [self.queues.next_timeout(now), self.statistics.next_timeout(), sweep, self.periodic_at]
             .into_iter()
             .flatten()
             .min()
+    }
+
+    pub(crate) fn start_periodic_work(&mut self, now: Instant) {
+        self.periodic_at.get_or_insert(now.after_nanos(SWEEP_NANOS));
     }
 
     /// Whether a connection can continue in the next loop iteration.
@@ -279,6 +294,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 (session.is_blocked, session.output.is_waiting) = (false, false);
                 continue;
             }
+            session.send_invalidation(out);
             let has_more = at < bytes.len() || !session.replay.is_empty();
             session.input.awaits_reader =
                 has_more && session.output.in_flight + out.len() > pause_bytes;
@@ -371,12 +387,16 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Parsed::Whole(used) if ranges.is_empty() => return Some(used),
             Parsed::Whole(used) => {
                 let arguments = Arguments::new(bytes, ranges);
-                (used, self.redis_command(connection, session, arguments, out))
+                (
+                    used,
+                    self.received_command(connection, session, arguments, bytes.len() - used, out),
+                )
             }
             Parsed::Quoted(used, words) => {
                 let mut owned = OwnedArguments::default();
                 words.iter().for_each(|word| owned.push(word));
-                (used, self.redis_command(connection, session, owned.as_ref(), out))
+                let following = bytes.len() - used;
+                (used, self.received_command(connection, session, owned.as_ref(), following, out))
             }
             Parsed::TooLong(used, skip) => {
                 session.input.skip = Some(skip);
@@ -561,8 +581,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let begun = match &mut step {
             Step::Change(step) if is_late && step.writes => Err(lateness::refusal()),
             Step::Flush(_) | Step::Transfer(_) if is_late => Err(lateness::refusal()),
-            Step::Walk(walk) if let Some(nodes) = walk.due_confirmation() => {
-                nodes.confirm(self.cx, &mut self.replication.forwards, origin, deadline);
+            Step::Walk(walk) if walk.needs_contribution() => {
+                let used_slots = session.slot_usage.span(self.cx);
+                listing::request(self, origin, session.client.reader(), used_slots, walk.pattern());
                 Ok(())
             }
             Step::Walk(walk) => {
@@ -673,7 +694,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Step::Done | Step::Set | Step::ReplicatedSet(_) => unreachable!("it has no next step"),
         };
         let has_read = match &step {
-            Step::Walk(walk) => walk.due_confirmation().is_none(),
+            Step::Walk(walk) => !walk.needs_contribution(),
             step => matches!(step, Step::Watch { .. }) && !is_absent,
         };
         if begun.is_ok() && has_read {
@@ -704,6 +725,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     /// Goes on with the connections that have something to do.
     #[inline]
     pub(crate) fn resume(&mut self, wires: &mut dyn Wires) -> bool {
+        cluster::note_lost_nodes(self);
+        if self.connections.redis.periodic_at.is_some_and(|at| at <= self.cx.now) {
+            self.do_periodic_work(wires);
+        }
         let redis = &self.connections.redis;
         let has_waiters =
             !(redis.reading.is_empty() && redis.waiting.is_empty() && redis.queues.is_empty());
@@ -714,6 +739,12 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         script::begin_iteration();
         info::turn(self.cx, &mut self.connections.redis);
         false
+    }
+
+    #[cold]
+    fn do_periodic_work(&mut self, wires: &dyn Wires) {
+        let has_more = cluster::fetch_earlier_maps(self) | self.invalidate_broadcasts(wires);
+        self.connections.redis.periodic_at = has_more.then(|| self.cx.now.after_nanos(SWEEP_NANOS));
     }
 
     #[inline(never)]

@@ -40,7 +40,7 @@ pub(crate) const WITHDRAWN: &str = "members.withdrawn";
 pub const GET_LOCATION: &str = "members.where";
 /// Requests a member's estimates for storage quotas; no arguments. The reply has the bytes by first namespace ID.
 pub(crate) const STORED_BYTES: &str = "ns.stored";
-/// Requests a checksum of the nodes that a member considers up; no arguments.
+/// Requests a checksum of the nodes that a member considers up, and exchanges slot maps: `live_nodes.rs`.
 pub(crate) const LIVE_NODES: &str = "members.live";
 
 #[doc(hidden)]

@@ -300,8 +300,8 @@ impl Commands<'_> {
                 reply(cx, origin, report);
             }
             Ok(AdminRequest::LiveNodes) => {
-                let checksum = to_json(&LiveNodes::of(cx).checksum());
-                reply(cx, origin, checksum);
+                let answer = to_json(&LiveNodes::of(cx).answer(cx, admin.json));
+                reply(cx, origin, answer);
             }
             Ok(AdminRequest::RedisOptions) => {
                 let options = to_json(&redis_options::own(cx));

@@ -1,35 +1,38 @@
-//! The slot map for Redis Cluster clients: which node has which slots, and therefore which keys a node lists.
+//! The slot map for Redis Cluster clients: which node has which slots.
 //!
-//! The 16,384 slots are spread evenly over the nodes that are up, by the same rule on every node. Any node executes any
-//! command, so no node replies `MOVED`, and a client can keep an outdated map without noticing. That matters only for
-//! a listing (SCAN, KEYS, DBSIZE), which clients send to all nodes of their map. A node therefore refuses the first
-//! listing of a connection after the map has changed, with an error that makes clients reload the map.
-//! `map_readers.rs` covers connections that were opened after the change. A client may also keep the replies that it
-//! received before the error, so a node replies to a listing only after all nodes of the map have confirmed the map.
-//! Those nodes must be a majority, so that the two sides of a partition cannot both divide all slots.
+//! The 16,384 slots are spread evenly over the nodes that are up, by the same rule on every node. Any node can execute any
+//! command, so an outdated map still works. `redirect.rs` leads its client to the current one, and `listing.rs` keeps that
+//! client's listings complete meanwhile.
 //!
 //! Invariant: the shares of one map contain each key exactly once.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Range;
+use std::rc::Rc;
 
 use annulus_cluster::NodeId;
 use annulus_engine::disk::Disk;
+use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 use annulus_net::address;
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::Arguments;
 use annulus_net::wire::hello::Node;
+use futures_channel::oneshot;
+use serde::{Deserialize, Serialize};
 
+use crate::context::answer::Origin;
+use crate::context::done::Done;
 use crate::frontend::redis::RedisHandler;
-use crate::frontend::redis::error::CommandError;
-use crate::frontend::redis::session::RedisSession;
-use crate::replication::membership::live_nodes::LiveNodes;
+use crate::metadata::map_readers::{Reader, SlotMap};
+use crate::replication::membership::live_nodes::{LiveNodes, MAP_EXCHANGE_LEVEL};
 
-const SLOTS: usize = 16_384;
+pub(super) const SLOTS: usize = 16_384;
+/// The pause after a failed request for the [`EarlierMaps`].
+const FETCH_PAUSE_NANOS: u64 = 1_000_000_000;
 
 /// Identifies the slot map as one shard sees it. A map that has changed and changed back gets a new version, because a
-/// client may have read it from another node in between.
+/// node may have restarted with another port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MapVersion {
     /// A hash of the IDs and addresses of all nodes.
@@ -38,14 +41,19 @@ pub(crate) struct MapVersion {
 }
 
 /// The slots of one node: part `index` of `count` equal parts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Share {
     pub(super) index: usize,
     pub(super) count: usize,
 }
 
 impl Share {
-    fn slots(self) -> Range<usize> {
+    /// The share of a node in the map of these nodes.
+    pub(super) fn of(node: u32, nodes: &[u32]) -> Option<Share> {
+        Some(Share { index: nodes.binary_search(&node).ok()?, count: nodes.len() })
+    }
+
+    pub(super) fn slots(self) -> Range<usize> {
         self.index * SLOTS / self.count..(self.index + 1) * SLOTS / self.count
     }
 
@@ -54,7 +62,7 @@ impl Share {
     }
 }
 
-pub(crate) fn map_version<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> MapVersion {
+pub(super) fn map_version<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> MapVersion {
     let mut hasher = DefaultHasher::new();
     for node in &handler.cx.server_info.welcome.nodes {
         (node.id.0, &node.address).hash(&mut hasher);
@@ -84,51 +92,97 @@ pub(super) fn members<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> 
 
 /// The slots of this node. `None` if it is not in the map, for example after it has left the cluster.
 pub(super) fn own_share<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> Option<Share> {
-    let members = members(handler);
-    let index = members.iter().position(|member| member.is_own)?;
-    Some(Share { index, count: members.len() })
+    Share::of(handler.cx.network.topology.own().0, &live_nodes(handler).ids())
 }
 
-/// A hash of the slot map, which all shards of the node can compare. It omits the ports, which a shard may not know yet.
-fn map_hash<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    members(handler).iter().for_each(|member| (member.id, &member.host).hash(&mut hasher));
-    hasher.finish()
+/// Whether the nodes that are up are a majority. Only one side of a network partition is.
+pub(super) fn has_majority<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> bool {
+    live_nodes(handler).is_majority_of(handler.cx.network.topology.nodes().iter().map(|it| it.id))
 }
 
-/// Records that the connection receives the current map.
+/// Records that a client receives the current map, on all nodes.
 pub(super) fn note_map_read<D: Disk, R: Runtime>(
-    handler: &RedisHandler<'_, D, R>,
-    session: &mut RedisSession,
+    handler: &mut RedisHandler<'_, D, R>,
+    reader: Option<Reader>,
 ) {
-    let client = &mut session.client;
-    (client.map_version, client.is_map_checked) = (map_version(handler), true);
-    if let Some(from) = client.caller.from {
-        handler.connections.redis.map_readers.note_read(from, map_hash(handler));
+    let (live, deadline) = (live_nodes(handler), handler.deadline());
+    let map = SlotMap {
+        is_majority: has_majority(handler),
+        read_us: handler.cx.wall.0,
+        nodes: live.ids(),
+    };
+    let is_new = handler.cx.network.map_readers.lock().note(reader, map);
+    let client = reader.map(|it| it.address);
+    // Without a client, each node makes the same observation itself.
+    if is_new && client.is_some() && handler.cx.schema.level() >= MAP_EXCHANGE_LEVEL {
+        // The client need not wait, because every listing also requests this node's record.
+        drop(live.confirm(handler.cx, &mut handler.replication.forwards, client, deadline));
     }
 }
 
-/// The slots for a listing that begins now on the port for cluster clients.
-///
-/// # Errors
-/// The client must reload its map. A connection gets this error once for a change, because the client may reload
-/// the map through any other connection. Also fails while this node is in a minority.
-pub(super) fn listing_share<D: Disk, R: Runtime>(
-    handler: &RedisHandler<'_, D, R>,
-    session: &mut RedisSession,
-) -> Result<Share, CommandError> {
-    if !live_nodes(handler)
-        .is_majority_of(handler.cx.network.topology.nodes().iter().map(|it| it.id))
-    {
-        return Err(CommandError::Minority);
+/// The availability of the nodes when [`note_lost_nodes`] last ran.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SeenAvailability {
+    changes: u64,
+    node_count: usize,
+    live_count: usize,
+}
+
+/// Records the remaining nodes as a map when a node goes down. ioredis forgets such a node without reading the map.
+#[inline]
+pub(super) fn note_lost_nodes<D: Disk, R: Runtime>(handler: &mut RedisHandler<'_, D, R>) {
+    let Some(seen) = handler.connections.redis.seen_availability else { return };
+    let changes = handler.cx.health().availability_changes();
+    let node_count = handler.cx.server_info.welcome.nodes.len();
+    if (changes, node_count) == (seen.changes, seen.node_count) {
+        return;
     }
-    let (client, version) = (&mut session.client, map_version(handler));
-    let mut is_current = std::mem::replace(&mut client.map_version, version) == version;
-    let is_first = !std::mem::replace(&mut client.is_map_checked, true);
-    if let Some(from) = client.caller.from.filter(|_| is_first && is_current) {
-        is_current = !handler.connections.redis.map_readers.take_outdated(from, map_hash(handler));
+    let live_count = live_nodes(handler).ids().len();
+    handler.connections.redis.seen_availability =
+        Some(SeenAvailability { changes, node_count, live_count });
+    let has_clients = handler.cx.network.map_readers.lock().maps().next().is_some();
+    if has_clients && live_count < seen.live_count && has_majority(handler) {
+        note_map_read(handler, None);
     }
-    own_share(handler).filter(|_| is_current).ok_or(CommandError::OutdatedSlotMap)
+}
+
+/// Whether a node that has started knows the maps that clients have read before. A rolling restart must not lose them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum EarlierMaps {
+    /// With the time of the next attempt.
+    Missing(Instant),
+    Requested,
+    #[default]
+    Known,
+}
+
+/// Requests the earlier maps if they are missing. Returns whether it must be called again.
+pub(super) fn fetch_earlier_maps<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
+) -> bool {
+    let state = Rc::clone(&handler.connections.redis.earlier_maps);
+    let is_due = matches!(state.get(), EarlierMaps::Missing(at) if at <= handler.cx.now);
+    if !is_due || !has_majority(handler) {
+        return state.get() != EarlierMaps::Known;
+    }
+    let (live, deadline) = (live_nodes(handler), handler.deadline());
+    if handler.cx.network.topology.is_alone() || handler.cx.schema.level() < MAP_EXCHANGE_LEVEL {
+        state.set(EarlierMaps::Known);
+        return false;
+    }
+    if live.ids().len() > 1 {
+        state.set(EarlierMaps::Requested);
+        let confirmed = live.confirm(handler.cx, &mut handler.replication.forwards, None, deadline);
+        let runtime = handler.cx.runtime.clone();
+        handler.cx.spawn(async move {
+            state.set(match confirmed.await {
+                Ok(()) => EarlierMaps::Known,
+                Err(_) => EarlierMaps::Missing(runtime.now().after_nanos(FETCH_PAUSE_NANOS)),
+            });
+            Done::Admin { origin: Origin::Task(oneshot::channel().0), reply: Ok(Vec::new()) }
+        });
+    }
+    true
 }
 
 /// Whether the reply to this CLUSTER command contains the slot map.
@@ -155,7 +209,7 @@ impl Member {
 }
 
 /// The members in the order of their ids, each with its first and last slot.
-fn ranges(members: &[Member]) -> impl Iterator<Item = (&Member, usize, usize)> {
+pub(super) fn ranges(members: &[Member]) -> impl Iterator<Item = (&Member, usize, usize)> {
     let count = members.len();
     assert!(
         members.is_sorted_by_key(|member| member.id),
@@ -182,15 +236,17 @@ static CRC_TABLE: [u16; 256] = {
     table
 };
 
-/// The slot of a key, or of the part of it between `{` and `}`.
-fn slot_of(key: &[u8]) -> u16 {
-    let tag = key.iter().position(|byte| *byte == b'{').and_then(|open| {
-        let rest = &key[open + 1..];
-        let size = rest.iter().position(|byte| *byte == b'}')?;
-        (size > 0).then(|| &rest[..size])
-    });
+/// The position of the hash tag: the part of a key between `{` and `}`.
+pub(super) fn tag_of(key: &[u8]) -> Option<Range<usize>> {
+    let start = key.iter().position(|byte| *byte == b'{')? + 1;
+    let size = key[start..].iter().position(|byte| *byte == b'}')?;
+    (size > 0).then_some(start..start + size)
+}
+
+/// The slot of a key, or of its hash tag.
+pub(super) fn slot_of(key: &[u8]) -> u16 {
     let add = |crc: u16, byte: &u8| crc << 8 ^ CRC_TABLE[usize::from(crc >> 8 ^ u16::from(*byte))];
-    tag.unwrap_or(key).iter().fold(0, add) % 16_384
+    tag_of(key).map_or(key, |tag| &key[tag]).iter().fold(0, add) % 16_384
 }
 
 /// Replies to a CLUSTER command. Returns whether there is such a one.

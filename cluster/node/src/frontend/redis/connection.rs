@@ -4,6 +4,7 @@
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::NamespaceId;
+use annulus_engine::model::crc;
 use annulus_engine::runtime::Runtime;
 use annulus_net::hex;
 use annulus_net::login::SECRET_SIZE;
@@ -27,7 +28,7 @@ use crate::frontend::redis::transaction::{
     NO_MEMORY, NOT_ATOMIC, Replay, Transaction, Watched, keys_to_watch,
 };
 use crate::frontend::redis::{
-    Begun, RedisHandler, cluster, permissions, ports, quota, refuse, scripting,
+    Begun, RedisHandler, cluster, permissions, ports, quota, refuse, scripting, tracking,
 };
 use crate::metadata::redis::DATABASES;
 
@@ -176,7 +177,15 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             verb,
             Verb::Exec | Verb::Discard | Verb::Multi | Verb::Watch | Verb::Quit | Verb::Reset
         );
+        let is_client =
+            |part| verb == Verb::Client && arguments.len() > 2 && is(arguments.get(1), part);
         if session.transaction.is_some() && !is_of_transaction {
+            // They would take effect only after the reads that follow them have been accepted.
+            if is_client("tracking") || is_client("caching") {
+                let what =
+                    "ERR tracking cannot be changed inside MULTI: send the command before MULTI";
+                return refuse(session, out, what);
+            }
             return self.queue_command(session, arguments, out);
         }
         let result = match verb {
@@ -194,6 +203,17 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             }
             Verb::Ping | Verb::Echo if !self.may_reply(session, arguments.get(1).len(), out) => {
                 return Begun::Later;
+            }
+            Verb::Client if is_client("tracking") => {
+                let result = tracking::configure(&mut session.tracking, arguments);
+                if session.tracking.as_ref().is_some_and(|it| it.is_broadcast()) {
+                    self.connections.redis.start_periodic_work(self.cx.now);
+                }
+                result.map(|()| "OK")
+            }
+            Verb::Client if is_client("caching") && arguments.len() == 3 => {
+                tracking::set_caching(session.tracking.as_deref_mut(), arguments.get(2))
+                    .map(|()| "OK")
             }
             Verb::Exec => return self.exec(session, out),
             Verb::Watch => return self.watch(session, arguments, out),
@@ -231,6 +251,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 let client = &mut session.client;
                 (client.is_resp3, client.database, client.user) = (false, 0, None);
                 client.name.clear();
+                session.tracking = None;
                 (session.transaction, session.watched) = (None, Vec::new());
                 Ok("RESET")
             }
@@ -516,7 +537,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Verb::Function if is(first, "list") => session.reply(out, |reply| reply.array(0)),
             Verb::Cluster if session.client.is_of_cluster => {
                 if cluster::returns_map(arguments) {
-                    cluster::note_map_read(self, session);
+                    session.client.has_read_map = true;
+                    cluster::note_map_read(self, session.client.reader());
                 }
                 let members = cluster::members(self);
                 let mut is_known = true;
@@ -582,7 +604,12 @@ fn client(session: &mut RedisSession, arguments: Arguments<'_>, out: &mut Vec<u8
             client.name = String::from_utf8_lossy(arguments.get(2)).into_owned();
             session.reply(out, |reply| reply.simple("OK"));
         }
-        (4, part) if is(part, "setinfo") => session.reply(out, |reply| reply.simple("OK")),
+        (4, part) if is(part, "setinfo") => {
+            if is(arguments.get(2), "lib-name") {
+                client.library = crc::append(0, arguments.get(3));
+            }
+            session.reply(out, |reply| reply.simple("OK"));
+        }
         (3, part) if is(part, "no-evict") || is(part, "no-touch") => {
             session.reply(out, |reply| reply.simple("OK"));
         }
@@ -593,16 +620,15 @@ fn client(session: &mut RedisSession, arguments: Arguments<'_>, out: &mut Vec<u8
                 format!("id={id} addr={address}:0 name={name} db={database} resp={version}\n");
             session.reply(out, |reply| reply.text(&text));
         }
-        (2, part) if is(part, "trackinginfo") => session.reply(out, |reply| {
-            reply.map(3);
-            reply.bulk(b"flags");
-            reply.array(1);
-            reply.bulk(b"off");
-            reply.bulk(b"redirect");
-            reply.integer(-1);
-            reply.bulk(b"prefixes");
-            reply.array(0);
-        }),
+        (2, part) if is(part, "trackinginfo") => {
+            let state = session.tracking.take();
+            session.reply(out, |reply| tracking::describe(state.as_deref(), reply));
+            session.tracking = state;
+        }
+        (2, part) if is(part, "getredir") => {
+            let redirect = tracking::redirect_of(session.tracking.as_deref());
+            session.reply(out, |reply| reply.integer(redirect));
+        }
         _ => {
             let what = unknown_part(&arguments);
             session.reply(out, |reply| reply.error(&what));

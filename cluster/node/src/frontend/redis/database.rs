@@ -212,15 +212,11 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 }
                 // The cursor determines the slots, even if the map has changed.
                 Verb::Scan if arguments.get(1) != b"0" => {}
-                _ => match cluster::listing_share(self, session) {
-                    Ok(share) => {
-                        walk.restrict(share);
-                        if share.count > 1 {
-                            walk.require_confirmation(cluster::live_nodes(self));
-                        }
-                    }
-                    Err(what) => return refuse(session, out, &what.to_string()),
-                },
+                _ if self.cx.network.topology.is_alone() => {}
+                _ if cluster::has_majority(self) => {
+                    walk.divide_among(self.cx.network.topology.nodes().len())
+                }
+                _ => return refuse(session, out, &CommandError::Minority.to_string()),
             }
         }
         session.enter_alone(step);

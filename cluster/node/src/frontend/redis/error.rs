@@ -40,11 +40,6 @@ pub(super) enum CommandError {
     )]
     MayNotCreate { database: u8, namespace: String },
     #[error(
-        "CLUSTERDOWN cannot list keys: the slot map has changed; reload it with CLUSTER SLOTS, and repeat the command \
-         on all nodes"
-    )]
-    OutdatedSlotMap,
-    #[error(
         "CLUSTERDOWN cannot list keys: this node does not reach a majority of the nodes; retry later, or use an \
          ordinary client on the `redis-listen` port"
     )]

@@ -23,15 +23,17 @@ use annulus_net::wire::status::Status;
 
 use crate::context::answer::{Answer, RedisOperationId};
 use crate::frontend::redis::change::{Change, REPLY_BYTES_MAX, ReplyContext};
-use crate::frontend::redis::cluster::MapVersion;
 use crate::frontend::redis::error_code::ErrorCode;
 use crate::frontend::redis::input::Input;
 use crate::frontend::redis::output::Output;
 use crate::frontend::redis::quota::SessionQuota;
+use crate::frontend::redis::redirect::SlotUsage;
 use crate::frontend::redis::script::{self, Digest};
 use crate::frontend::redis::step::{ChangeStep, SessionEffects, Step, reply_to_get};
+use crate::frontend::redis::tracking::KeyTracking;
 use crate::frontend::redis::transaction::{Replay, Transaction, Watched, add_watched};
 use crate::frontend::reply_memory::{ReplyKind, WINDOW_BYTES};
+use crate::metadata::map_readers::Reader;
 
 /// Most commands that are under way.
 const COMMANDS_MAX: usize = 1024;
@@ -176,15 +178,21 @@ pub(crate) struct Client {
     pub(crate) is_resp3: bool,
     /// Came by the port for clients of clusters.
     pub(crate) is_of_cluster: bool,
-    /// The slot map that such a client is assumed to have.
-    pub(crate) map_version: MapVersion,
-    /// The connection has read the map or begun a listing. Until then, the client's map may be older than it.
-    pub(crate) is_map_checked: bool,
+    /// This connection has read the slot map.
+    pub(super) has_read_map: bool,
+    /// See [`Reader::library`].
+    pub(super) library: u32,
     pub(crate) database: u8,
     pub(crate) name: String,
     pub(crate) id: u64,
     pub(crate) user: Option<User>,
     pub(crate) caller: Caller,
+}
+
+impl Client {
+    pub(super) fn reader(&self) -> Option<Reader> {
+        Some(Reader { address: self.caller.from?, library: self.library })
+    }
 }
 
 /// The state of one Redis connection: its input, its unfinished commands and their replies.
@@ -195,6 +203,9 @@ pub(crate) struct RedisSession {
     pub(crate) output: Output,
     pub(crate) quota: SessionQuota,
     pub(crate) lateness: super::lateness::Lateness,
+    pub(super) slot_usage: SlotUsage,
+    /// `None` unless CLIENT TRACKING is on.
+    pub(super) tracking: Option<Box<KeyTracking>>,
     slots: VecDeque<Slot>,
     /// Number of the first slot.
     first: u64,
@@ -254,7 +265,30 @@ impl RedisSession {
     /// Whether the session must be resumed after an answer, without waiting for more input.
     #[inline]
     pub(super) fn has_work(&self) -> bool {
-        !self.ready.is_empty() || !self.replay.is_empty() || self.is_blocked || self.is_closing
+        !self.ready.is_empty()
+            || !self.replay.is_empty()
+            || self.is_blocked
+            || self.is_closing
+            || self.has_invalidation()
+    }
+
+    #[inline]
+    fn has_invalidation(&self) -> bool {
+        self.tracking.as_ref().is_some_and(|it| it.has_invalidation())
+    }
+
+    /// Sends a pending invalidation after the replies to all earlier commands, unless a transaction is incomplete.
+    #[inline]
+    pub(super) fn send_invalidation(&mut self, out: &mut Vec<u8>) {
+        if self.has_invalidation()
+            && self.has_room()
+            && self.replay.is_empty()
+            && self.transaction.is_none()
+            && let Some(mut tracking) = self.tracking.take()
+        {
+            self.reply(out, |reply| tracking.push_invalidation(reply));
+            self.tracking = Some(tracking);
+        }
     }
 
     /// Whether another command may begin at all.

@@ -358,6 +358,12 @@ impl Step {
                 after.watched = std::mem::take(keys);
                 reply.simple("OK");
             }
+            (Step::Walk(walk), Answer::Failure(failure)) if walk.needs_contribution() => {
+                return walk.take_contribution(Err(failure), reply);
+            }
+            (Step::Walk(walk), Answer::Raw(_, body)) if walk.needs_contribution() => {
+                return walk.take_contribution(Ok(&body.side_by_side()), reply);
+            }
             (Step::Walk(_), Answer::Failure(failure)) if failure.status == Status::UNSUPPORTED => {
                 reply.error(
                     "ERR cannot list keys: a node of an earlier release would read only its own replica, and could \

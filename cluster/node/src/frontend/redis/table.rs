@@ -90,22 +90,22 @@ impl TableEntry {
         });
     }
 
+    /// The indices of the keys among these arguments.
+    pub(super) fn keys(self, arguments: Arguments<'_>) -> impl Iterator<Item = usize> + use<> {
+        let (plain, extended) = match self {
+            TableEntry::Plain(command) => (Some(command.keys(arguments.len())), 0..0),
+            TableEntry::Extended(command) => (None, command.keys(arguments).unwrap_or_default()),
+        };
+        plain.into_iter().flatten().chain(extended)
+    }
+
     /// Appends the reply of COMMAND GETKEYS for these arguments. Returns false if the command never has keys.
     pub(super) fn list_keys(self, arguments: Arguments<'_>, reply: &mut Reply<'_>) -> bool {
-        let mut list = |count, keys: &mut dyn Iterator<Item = usize>| {
-            reply.array(count);
-            keys.for_each(|at| reply.bulk(arguments.get(at)));
-        };
-        match self {
-            TableEntry::Plain(command) if command.first == 0 => return false,
-            TableEntry::Plain(command) => {
-                list(command.keys(arguments.len()).count(), &mut command.keys(arguments.len()));
-            }
-            TableEntry::Extended(command) => {
-                let mut keys = command.keys(arguments).unwrap_or_default();
-                list(keys.len(), &mut keys);
-            }
+        if self.plain().is_some_and(|command| command.first == 0) {
+            return false;
         }
+        reply.array(self.keys(arguments).count());
+        self.keys(arguments).for_each(|at| reply.bulk(arguments.get(at)));
         true
     }
 }

@@ -6,11 +6,11 @@
 //! cursor of a SCAN over the slots of one node among several (`cluster.rs`):
 //! bit 52: 1 | bits 51-42: number of shares - 1 | bits 41-32: index of the share | bits 31-0: bucket of 2^29 tokens
 //! ```
-//! A SCAN thus keeps the slots with which it began when the slot map changes.
+//! If the nodes divide the keys differently by the end of such a SCAN (`listing.rs`), it continues with all keys.
 //!
 //! Invariant: a cursor needs no memory on the server, and any node takes it. Keys that are there from the first call to
-//! the last are returned once: a reply of SCAN never ends within a bucket. A cursor is below 2^53, so clients
-//! can keep it in a floating-point number.
+//! the last are otherwise returned once: a reply of SCAN never ends within a bucket. A cursor is below 2^53, so
+//! clients can keep it in a floating-point number.
 
 use annulus_cluster::map::MEMBERS_MAX;
 use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
@@ -18,11 +18,12 @@ use annulus_engine::model::{NamespaceId, Token, TokenRange};
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::table::Verb;
 use annulus_net::redis::{glob, hash};
-use annulus_net::wire::response::PageRef;
+use annulus_net::wire::response::{Failure, PageRef};
 use annulus_net::wire::scan::{KEYS_ONLY, QUORUM_REQUIRED, Scan};
 
 use crate::frontend::redis::cluster::Share;
-use crate::replication::membership::live_nodes::LiveNodes;
+use crate::frontend::redis::listing::Contribution;
+use crate::frontend::redis::operation::error_of;
 
 /// Bits of a token within its namespace's placement group.
 const TOKEN_MASK: u64 = (1 << 61) - 1;
@@ -39,8 +40,12 @@ const SHARE_BUCKET_BITS: u32 = TOKEN_MASK.count_ones() - SHARE_POSITION_BITS;
 const HAS_SHARE: u64 = 1 << (2 * SHARE_FIELD_BITS + SHARE_POSITION_BITS);
 // There are at least two shares, so such a cursor is above `CURSOR_MAX`.
 const _: () = assert!(HAS_SHARE == CURSOR_MAX && MEMBERS_MAX <= 1 << SHARE_FIELD_BITS);
-/// Longest reply of KEYS, in bytes.
+/// Longest reply of KEYS, in bytes, for each node that shares the listing.
 const NAMES_SIZE_MAX: usize = 4 << 20;
+/// Further nodes do not raise that limit, because a reply is held in memory as a whole.
+const SHARING_NODES_MAX: usize = 8;
+const NOT_COUNTED: &str = "CLUSTERDOWN cannot count keys: the slot map has changed; reload it with CLUSTER SLOTS, and \
+    repeat the command on all nodes";
 
 /// What a key holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,15 +56,16 @@ pub(crate) enum Kind {
     Other,
 }
 
-/// Whether other nodes must confirm the slot map before the reply.
-#[derive(Debug, Default)]
-enum Confirmation {
-    #[default]
-    NotRequired,
-    /// It follows the last page.
-    Later(LiveNodes),
-    /// All pages have been read, and the reply will contain this cursor.
-    Due { nodes: LiveNodes, cursor: Option<u64> },
+/// Whether the walk knows which keys the other nodes leave to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Division {
+    Settled,
+    /// The next step requests that.
+    Unknown,
+    /// It lists some slots. The client may ask the other nodes later, so the division must still hold at the end.
+    Provisional,
+    /// All pages have been read, and the next step requests the division again.
+    Due,
 }
 
 /// The progress of a SCAN, KEYS, DBSIZE or RANDOMKEY through the pages of a database.
@@ -78,10 +84,11 @@ pub(crate) struct Walk {
     kind: Option<Kind>,
     names: Vec<(Token, Vec<u8>)>,
     names_size: usize,
+    names_size_max: usize,
     total: usize,
     /// Only the keys in these slots.
     share: Option<Share>,
-    confirmation: Confirmation,
+    division: Division,
     /// RANDOMKEY has begun again at the first key.
     is_again: bool,
 }
@@ -115,9 +122,10 @@ impl Walk {
             kind: None,
             names: Vec::new(),
             names_size: 0,
+            names_size_max: NAMES_SIZE_MAX,
             total: 0,
             share: None,
-            confirmation: Confirmation::NotRequired,
+            division: Division::Settled,
             is_again: false,
         }
     }
@@ -133,6 +141,7 @@ impl Walk {
         let first = Token((cursor % (1 << SHARE_POSITION_BITS)) << SHARE_BUCKET_BITS);
         let mut walk = Walk::new(Verb::Scan, namespace, cursor_of(first, None));
         walk.restrict(Share { index, count });
+        walk.division = Division::Provisional;
         (index < count).then_some(walk)
     }
 
@@ -142,17 +151,62 @@ impl Walk {
         self.first_cursor = cursor_of(self.range.first, self.share);
     }
 
-    /// Withholds the reply until these nodes, among which the slots were divided, have confirmed the division.
-    pub(super) fn require_confirmation(&mut self, nodes: LiveNodes) {
-        self.confirmation = Confirmation::Later(nodes);
+    /// Makes it this node's part of a listing by so many nodes.
+    pub(super) fn divide_among(&mut self, node_count: usize) {
+        self.division = Division::Unknown;
+        self.names_size_max = node_count.clamp(1, SHARING_NODES_MAX) * NAMES_SIZE_MAX;
     }
 
-    /// The nodes whose confirmation is the next step. `None` if the next step is [`Self::scan`].
-    pub(super) fn due_confirmation(&self) -> Option<&LiveNodes> {
-        match &self.confirmation {
-            Confirmation::Due { nodes, .. } => Some(nodes),
-            Confirmation::NotRequired | Confirmation::Later(_) => None,
+    /// Whether the next step requests the [`Contribution`], instead of [`Self::scan`].
+    pub(super) fn needs_contribution(&self) -> bool {
+        matches!(self.division, Division::Unknown | Division::Due)
+    }
+
+    pub(super) fn pattern(&self) -> &[u8] {
+        &self.pattern
+    }
+
+    /// Takes the answer to that request. Returns whether the walk is complete, with its reply.
+    ///
+    /// In doubt, it lists all keys: duplicates do less harm than an error, which Spring's cache ignores.
+    pub(super) fn take_contribution(
+        &mut self,
+        answer: Result<&[u8], &Failure<'_>>,
+        reply: &mut Reply<'_>,
+    ) -> bool {
+        let contribution = answer.ok().and_then(|body| serde_json::from_slice(body).ok());
+        match (std::mem::replace(&mut self.division, Division::Settled), contribution) {
+            (Division::Unknown, Some(Contribution::All)) => {}
+            (Division::Unknown, Some(Contribution::Nothing)) => return self.finish(None, reply),
+            (Division::Unknown, Some(Contribution::Precaution)) if self.verb == Verb::Dbsize => {
+                return self.finish(None, reply);
+            }
+            (Division::Unknown, Some(Contribution::Slots(share))) => {
+                self.restrict(share);
+                self.division = Division::Provisional;
+            }
+            // The index differs if the client has continued its SCAN on another node.
+            (_, Some(Contribution::Slots(now)))
+                if self.share.is_some_and(|it| it.count == now.count) =>
+            {
+                return self.finish(None, reply);
+            }
+            _ if self.verb == Verb::Dbsize => {
+                reply.error(&answer.map_or_else(error_of, |_| NOT_COUNTED.to_owned()));
+                return true;
+            }
+            (Division::Due, _) if self.verb == Verb::Scan => {
+                return self.finish(Some(cursor_of(Token::MIN, None)), reply);
+            }
+            _ => self.restart_with_all_keys(),
         }
+        false
+    }
+
+    fn restart_with_all_keys(&mut self) {
+        self.range = self.namespace.placement_group().range();
+        (self.share, self.after) = (None, Vec::new());
+        (self.names, self.names_size, self.total) = (Vec::new(), 0, 0);
     }
 
     pub(crate) fn choose(&mut self, pattern: Option<&[u8]>, count: u32, kind: Option<Kind>) {
@@ -209,11 +263,8 @@ impl Walk {
         }
     }
 
-    /// Takes a page or the confirmation. Returns whether the walk is complete, with its reply.
+    /// Takes a page. Returns whether the walk is complete, with its reply.
     pub(super) fn take(&mut self, body: &[u8], reply: &mut Reply<'_>) -> bool {
-        if let Confirmation::Due { cursor, .. } = self.confirmation {
-            return self.finish(cursor, reply);
-        }
         let Ok(page) = PageRef::decode(body, self.namespace) else {
             reply.error("ERR a page of keys could not be read");
             return true;
@@ -223,7 +274,7 @@ impl Walk {
         {
             self.note(record.token, record.key, &record.value.side_by_side());
         }
-        if self.names_size > NAMES_SIZE_MAX {
+        if self.names_size > self.names_size_max {
             reply.error("ERR too many keys match: use SCAN");
             return true;
         }
@@ -245,8 +296,8 @@ impl Walk {
     }
 
     fn finish(&mut self, cursor: Option<u64>, reply: &mut Reply<'_>) -> bool {
-        if let Confirmation::Later(nodes) = std::mem::take(&mut self.confirmation) {
-            self.confirmation = Confirmation::Due { nodes, cursor };
+        if self.division == Division::Provisional && self.share.is_some() && cursor.is_none() {
+            self.division = Division::Due;
             return false;
         }
         match self.verb {
@@ -263,10 +314,6 @@ impl Walk {
             _ => {
                 if self.verb == Verb::Scan {
                     assert_ne!(cursor, Some(0), "cursor 0 means that the scan is complete");
-                    assert!(
-                        cursor.is_none() || self.total >= self.count as usize,
-                        "SCAN pauses only after COUNT keys"
-                    );
                     reply.array(2);
                     reply.bulk(cursor.unwrap_or(0).to_string().as_bytes());
                 }

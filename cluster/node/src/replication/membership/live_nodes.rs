@@ -2,22 +2,40 @@
 //!
 //! The failure detector notices a paused node only after seconds, and each node notices it at another time. The Redis
 //! Cluster port divides a listing of keys among the nodes that are up, so it cannot rely on the failure detector alone.
+//! The same request exchanges the slot maps that clients have read.
 //!
 //! Invariant: a confirmation succeeds only if each of those nodes has replied to a request that was sent for it.
 
+use std::net::IpAddr;
+use std::sync::Arc;
+
 use annulus_cluster::NodeId;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, crc};
+use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::commands::error::AdminError;
 use crate::context::Context;
-use crate::context::answer::Origin;
-use crate::context::done::Done;
-use crate::health::abilities::PRESENT;
+use crate::health::abilities::{PRESENT, TAKES_FORWARDS};
+use crate::metadata::map_readers::{self, MapReads, RedisMapReaders};
 use crate::metadata::member_commands::LIVE_NODES;
 use crate::replication::forward::{Forwards, PeerReply, PendingReply};
+
+/// The format version from which on the nodes exchange slot maps.
+pub(crate) const MAP_EXCHANGE_LEVEL: u16 = 5;
+
+/// The arguments of [`LIVE_NODES`] from that version on, and the reply to them.
+#[derive(Debug, Serialize, Deserialize)]
+struct MapExchange {
+    /// The checksum of the nodes that the sender considers up.
+    live: u32,
+    /// The client that the exchange is about, or `None` for all.
+    client: Option<IpAddr>,
+    reads: MapReads,
+}
 
 /// The nodes that a shard considers up, including its own, in ascending order.
 #[derive(Debug)]
@@ -44,32 +62,65 @@ impl LiveNodes {
         2 * live + usize::from(has_lowest) > members.count()
     }
 
-    /// The reply to [`LIVE_NODES`]. Its size does not grow with the cluster.
-    pub(crate) fn checksum(&self) -> u32 {
-        self.0.iter().fold(0, |sum, node| crc::append(sum, &node.0.to_le_bytes()))
+    /// The reply to [`LIVE_NODES`]. Without a [`MapExchange`] in the arguments, it is only the checksum.
+    pub(crate) fn answer<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        arguments: &str,
+    ) -> serde_json::Value {
+        let Ok(MapExchange { client, reads, .. }) = serde_json::from_str(arguments) else {
+            return json!(self.checksum());
+        };
+        cx.network.map_readers.lock().merge(reads);
+        json!(self.known_maps(cx, client))
     }
 
-    /// Requests the checksum from each of the other nodes, and answers `origin` when all have sent the same.
+    fn checksum(&self) -> u32 {
+        map_readers::checksum(&self.ids())
+    }
+
+    pub(crate) fn ids(&self) -> Vec<u32> {
+        self.0.iter().map(|node| node.0).collect()
+    }
+
+    /// This node's side of an exchange.
+    fn known_maps<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        client: Option<IpAddr>,
+    ) -> MapExchange {
+        let reads = cx.network.map_readers.lock().extract(client);
+        MapExchange { live: self.checksum(), client, reads }
+    }
+
+    /// Sends the known maps to each of the other nodes at once. The future merges theirs, and succeeds if all consider
+    /// the same nodes up, and none is about to stop.
     pub(crate) fn confirm<D: Disk, R: Runtime>(
         &self,
         cx: &mut Context<D, R>,
         forwards: &mut Forwards,
-        origin: Origin,
+        client: Option<IpAddr>,
         deadline: Instant,
-    ) {
+    ) -> impl Future<Output = Result<(), AdminError>> + use<D, R> {
         let (own, checksum) = (cx.network.topology.own(), self.checksum());
+        let json = match cx.schema.level() {
+            ..MAP_EXCHANGE_LEVEL => "{}".to_owned(),
+            _ => json!(self.known_maps(cx, client)).to_string(),
+        };
         let others = self.0.iter().copied().filter(|node| *node != own);
+        let stopping = others.clone().find(|node| !cx.can(*node, TAKES_FORWARDS, None));
         let requests: Vec<(NodeId, Option<PendingReply>)> = others
-            .map(|node| (node, forwards.send_to_member(cx, node, deadline, LIVE_NODES, "{}")))
+            .map(|node| (node, forwards.send_to_member(cx, node, deadline, LIVE_NODES, &json)))
             .collect();
-        cx.spawn(async move {
+        let readers = Arc::clone(&cx.network.map_readers);
+        async move {
             for (node, pending) in requests {
                 let reply = match pending {
                     Some(pending) => pending.await.ok(),
                     None => None,
                 };
                 let error = match reply {
-                    Some(reply) if agrees(&reply, checksum) => continue,
+                    Some(reply) if merge_reply(&reply, &readers) == Some(checksum) => continue,
                     Some((Status::UNSUPPORTED, _)) => AdminError::Reported {
                         status: Status::UNAVAILABLE,
                         message: format!(
@@ -79,15 +130,21 @@ impl LiveNodes {
                     },
                     _ => AdminError::LiveNodesUnconfirmed(node),
                 };
-                return Done::Admin { origin, reply: Err(error) };
+                return Err(error);
             }
-            Done::Admin { origin, reply: Ok(Vec::new()) }
-        });
+            stopping.map_or(Ok(()), |node| Err(AdminError::LiveNodesUnconfirmed(node)))
+        }
     }
 }
 
-fn agrees((status, body): &PeerReply, checksum: u32) -> bool {
-    *status == Status::OK && serde_json::from_slice(body).is_ok_and(|it: u32| it == checksum)
+/// Merges the maps of a reply, if it has any, and returns its checksum.
+fn merge_reply((status, body): &PeerReply, readers: &RedisMapReaders) -> Option<u32> {
+    let body = (*status == Status::OK).then_some(body)?;
+    let Ok(MapExchange { live, reads, .. }) = serde_json::from_slice(body) else {
+        return serde_json::from_slice(body).ok();
+    };
+    readers.lock().merge(reads);
+    Some(live)
 }
 
 #[cfg(test)]
@@ -99,6 +156,8 @@ mod tests {
         let checksum =
             |ids: &[u32]| LiveNodes(ids.iter().copied().map(NodeId).collect()).checksum();
         let reply = |ids: &[u32]| (Status::OK, checksum(ids).to_string().into_bytes());
+        let agrees =
+            |reply: &PeerReply, own| merge_reply(reply, &RedisMapReaders::default()) == Some(own);
         let own = checksum(&[1, 2]);
         assert!(agrees(&reply(&[1, 2]), own));
         assert!(!agrees(&reply(&[1, 2, 3]), own));

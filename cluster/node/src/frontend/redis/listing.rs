@@ -1,0 +1,233 @@
+//! Decides which keys this node contributes to a SCAN, KEYS or DBSIZE on the cluster port.
+//!
+//! A client sends such a listing to every node of its slot map, and joins the replies. The request does not reveal that
+//! map, and neither an error nor `MOVED` makes the common clients repeat a listing with a new one. So the nodes list their
+//! own slots only while no client has read a map that lacks one of them. Otherwise, one node that all clients know lists
+//! every key, and the others list none. The joined replies are then exact with an old map as well as with the current one.
+//! After a rolling restart, no node may be in all maps. Each map that the client may use and that lacks the chosen node then
+//! gets a substitute, so keys can be repeated, but not missed.
+//!
+//! Invariant: a node leaves keys to other nodes only after all nodes that are up have confirmed that they decide on the
+//! same facts. A client's address only ever adds keys, because the nodes may see different addresses.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use annulus_engine::disk::Disk;
+use annulus_engine::runtime::Runtime;
+use serde::{Deserialize, Serialize};
+
+use crate::context::answer::Origin;
+use crate::context::done::Done;
+use crate::frontend::redis::RedisHandler;
+use crate::frontend::redis::cluster::{Share, live_nodes, tag_of};
+use crate::metadata::map_readers::{MapReads, Reader, SlotMap};
+use crate::replication::membership::live_nodes::MAP_EXCHANGE_LEVEL;
+
+/// The keys that a node lists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Contribution {
+    Slots(Share),
+    All,
+    Nothing,
+    /// All keys, although other nodes may list some too.
+    Overlapping,
+    /// All keys, only in case that the client uses a superseded map. They must not be counted.
+    Precaution,
+}
+
+/// What a node knows about a listing, apart from the maps that were read.
+#[derive(Debug)]
+struct Listing {
+    own: u32,
+    live: Vec<u32>,
+    is_any_down: bool,
+    /// False during an upgrade, when the other nodes may list their slots in any case.
+    are_maps_exchanged: bool,
+    client: Option<Reader>,
+    /// Spans the slots that the connection has sent since the map last changed.
+    used_slots: Range<usize>,
+    pattern: Vec<u8>,
+    now_us: u64,
+}
+
+/// Consults the other nodes, and answers `origin` with the [`Contribution`] in JSON.
+pub(super) fn request<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
+    origin: Origin,
+    client: Option<Reader>,
+    used_slots: Range<usize>,
+    pattern: &[u8],
+) {
+    let (nodes, deadline) = (live_nodes(handler), handler.deadline());
+    let cx = &mut *handler.cx;
+    let listing = Listing {
+        own: cx.network.topology.own().0,
+        live: nodes.ids(),
+        is_any_down: cx.server_info.welcome.nodes.len() > nodes.ids().len(),
+        are_maps_exchanged: cx.schema.level() >= MAP_EXCHANGE_LEVEL,
+        client,
+        used_slots,
+        pattern: pattern.to_vec(),
+        now_us: cx.wall.0,
+    };
+    let confirmed =
+        nodes.confirm(cx, &mut handler.replication.forwards, client.map(|it| it.address), deadline);
+    let readers = Arc::clone(&cx.network.map_readers);
+    cx.spawn(async move {
+        let decided = confirmed.await.map(|()| listing.decide(&readers.lock()));
+        Done::Admin {
+            origin,
+            reply: decided.map(|it| serde_json::json!(it).to_string().into_bytes()),
+        }
+    });
+}
+
+impl Listing {
+    fn decide(&self, reads: &MapReads) -> Contribution {
+        let Some(share) = Share::of(self.own, &self.live) else { return Contribution::Overlapping };
+        let lacks_a_node = |map: &SlotMap| !self.live.iter().all(|node| map.contains(*node));
+        let held = reads.held_by(self.client, self.now_us);
+        // While a node is down, slots would have to be divided anew at its return, possibly during a listing.
+        if !self.are_maps_exchanged || !(self.is_any_down || reads.maps().any(lacks_a_node)) {
+            return match held.first().copied().is_some_and(lacks_a_node) {
+                true => Contribution::Overlapping,
+                false => Contribution::Slots(share),
+            };
+        }
+        // Jedis sends a pattern with a hash tag only to the node of the tag's slot.
+        let is_literal = |part: &[u8]| !part.iter().any(|byte| b"*?[\\".contains(byte));
+        if let Some(tag) = tag_of(&self.pattern).filter(|it| is_literal(&self.pattern[it.clone()]))
+        {
+            let shares = held.iter().filter_map(|map| Share::of(self.own, &map.nodes));
+            if shares.chain([share]).any(|it| it.contains(&self.pattern)) {
+                return Contribution::Overlapping;
+            }
+            // All matching keys are then in that slot.
+            if is_literal(&self.pattern[..tag.start]) {
+                return Contribution::Nothing;
+            }
+        }
+        let chosen = reads.best_known(&self.live).expect("this node is up");
+        let substitutes =
+            |map: &&SlotMap| !map.contains(chosen) && self.substitute(map) == Some(self.own);
+        if chosen == self.own || held.first().is_some_and(substitutes) {
+            Contribution::All
+        } else if held.iter().any(|map| substitutes(map) && self.may_use(map)) {
+            Contribution::Precaution
+        } else {
+            Contribution::Nothing
+        }
+    }
+
+    /// The node that lists the keys for a map that lacks the chosen one. The slots of a node in the middle differ most between
+    /// maps, so its connections reveal the most.
+    fn substitute(&self, map: &SlotMap) -> Option<u32> {
+        let (first, second) = self.live.split_at(self.live.len() / 2);
+        second.iter().chain(first).copied().find(|node| map.contains(*node))
+    }
+
+    /// False if the connection has sent a key that this map assigns to another node.
+    fn may_use(&self, map: &SlotMap) -> bool {
+        let (used, slots) = (&self.used_slots, Share::of(self.own, &map.nodes).map(Share::slots));
+        used.is_empty() || slots.is_some_and(|it| it.start <= used.start && used.end <= it.end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reader(client: u8) -> Reader {
+        Reader { address: [client; 4].into(), library: 0 }
+    }
+
+    /// How often a client that asks these nodes receives the key `{foo}`, once three nodes are up.
+    fn copies(
+        reads: &MapReads,
+        client: u8,
+        nodes: &[u32],
+        pattern: &str,
+        are_maps_exchanged: bool,
+    ) -> usize {
+        let lists = |own: &&u32| {
+            let (live, client, pattern) = (vec![1, 2, 3], Some(reader(client)), pattern.into());
+            let listing = Listing {
+                own: **own,
+                live,
+                is_any_down: false,
+                are_maps_exchanged,
+                client,
+                used_slots: 0..0,
+                pattern,
+                now_us: 0,
+            };
+            match listing.decide(reads) {
+                Contribution::Slots(share) => share.contains(b"{foo}"),
+                other => other != Contribution::Nothing,
+            }
+        };
+        nodes.iter().filter(lists).count()
+    }
+
+    #[test]
+    fn listing_is_exact_with_every_map_after_any_sequence_of_maps() {
+        let maps: [&[u32]; 5] = [&[1, 2, 3], &[1, 2], &[1, 3], &[2, 3], &[2]];
+        for sequence in 0..625 {
+            let read = [1, 5, 25, 125].map(|digit| maps[sequence / digit % 5]);
+            let mut reads = MapReads::default();
+            for (client, nodes) in (0u8..).zip(read) {
+                let map =
+                    SlotMap { is_majority: nodes.len() > 1, read_us: 0, nodes: nodes.to_vec() };
+                reads.note(Some(reader(8)), map.clone());
+                reads.note(Some(reader(client)), map);
+            }
+            let has_common_node = (1..=3).any(|node| read.iter().all(|it| it.contains(&node)));
+            for (client, nodes) in (0u8..).zip(read) {
+                assert_eq!(copies(&reads, client, nodes, "*", true), 1, "{read:?} {client}");
+                assert_ne!(copies(&reads, client, nodes, "*", false), 0, "{read:?} {client}");
+                let owner =
+                    nodes.iter().find(|it| Share::of(**it, nodes).unwrap().contains(b"foo"));
+                assert_eq!(copies(&reads, client, &[*owner.unwrap()], "{foo}*", true), 1);
+                // All four maps were read from the address 8, and none from 9.
+                for address in [8, 9] {
+                    let copies = copies(&reads, address, nodes, "*", true);
+                    assert!(
+                        copies == 1 || (copies > 1 && !has_common_node),
+                        "{read:?} {client} {address}: {copies}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn precaution_ends_after_a_day_or_when_the_keys_exclude_the_old_map() {
+        let mut reads = MapReads::default();
+        for nodes in [vec![2, 3], vec![1, 3], vec![1, 2]] {
+            reads.note(Some(reader(1)), SlotMap { is_majority: true, read_us: 0, nodes });
+        }
+        let other = Reader { library: 7, ..reader(1) };
+        reads.note(Some(other), SlotMap { is_majority: true, read_us: 0, nodes: vec![1, 2, 3] });
+        let decide = |client, used_slots, hours: u64| {
+            let (live, client, pattern, now_us) =
+                (vec![1, 2, 3], Some(client), b"*".to_vec(), hours * 3_600_000_000);
+            Listing {
+                own: 2,
+                live,
+                is_any_down: false,
+                are_maps_exchanged: true,
+                client,
+                used_slots,
+                pattern,
+                now_us,
+            }
+            .decide(&reads)
+        };
+        assert_eq!(decide(reader(1), 10..8000, 23), Contribution::Precaution);
+        assert_eq!(
+            [decide(reader(1), 6000..9000, 0), decide(reader(1), 0..0, 25), decide(other, 0..0, 0)],
+            [Contribution::Nothing; 3]
+        );
+    }
+}

@@ -38,6 +38,8 @@ pub(crate) enum WaitReason {
     Lookup,
     /// A window, the log or a limit is full, or the work in progress would outlast its deadline.
     Room,
+    /// It is too early to tell whether the usual proposer of an ADD has stopped.
+    Proposer,
 }
 
 /// A request that has had no effect, and must wait.

@@ -72,7 +72,9 @@ impl WaitLimits {
             Some(WaitReason::NewId | WaitReason::Switch) => (0, expired(SWITCHED), Status::EXPIRED),
             Some(WaitReason::Lookup) | None => (0, expired(LATE), Status::EXPIRED),
             Some(WaitReason::Links) => (0, expired(LATE), Status::BUSY),
-            Some(WaitReason::Room) => (RESERVE_NANOS_MAX, deadline_overload(), Status::EXPIRED),
+            Some(WaitReason::Room | WaitReason::Proposer) => {
+                (RESERVE_NANOS_MAX, deadline_overload(), Status::EXPIRED)
+            }
         };
         WaitLimits { reserve_nanos, out_of_time, after_pause }
     }

@@ -43,7 +43,7 @@ use crate::context::local::ResolvedOperation;
 use crate::context::mesh::REDIS_CHANGE;
 use crate::context::reply::Target;
 use crate::context::timing::Label;
-use crate::context::wait_queue::{Attempt, Blocked};
+use crate::context::wait_queue::{Attempt, Blocked, WaitReason};
 use crate::health::abilities::{ANSWERS, STAMPS, TAKES_FORWARDS, TRUSTED};
 use crate::metadata::namespaces::{Mode, Namespace};
 use crate::metrics::Stage;
@@ -363,9 +363,11 @@ impl Replication {
                 let Replication { operations, keys, replica, .. } = self;
                 if operations.would_miss_deadline(cx, deadline)
                     || !keys.has_room(cx.health(), request)
-                    || writable::awaits_proposer(cx, placed)
                 {
                     return Err(Blocked::no_room(target));
+                }
+                if writable::awaits_proposer(cx, placed) {
+                    return Err(Blocked(target.defer(), WaitReason::Proposer));
                 }
                 keys.propose(cx, replica, target, deadline, request, namespace, replicas);
             }

@@ -107,7 +107,9 @@ fn outdated<D: Disk, R: Runtime>(
         {
             "this node has just started and has received newer cluster metadata; retry"
         }
-        WaitReason::Room if cx.served_namespace(cx.network.topology.own(), namespace).is_none() => {
+        WaitReason::Room | WaitReason::Proposer
+            if cx.served_namespace(cx.network.topology.own(), namespace).is_none() =>
+        {
             "the namespace was dropped or truncated while the request waited; retry"
         }
         _ => return None,

@@ -72,6 +72,7 @@ fn obstruct(cluster: &mut Cluster, reason: WaitReason) {
             node.server.next_sweep = Instant(u64::MAX);
         }
         WaitReason::Room => occupy_tasks(cluster),
+        WaitReason::Proposer => unreachable!("only an ADD waits for its proposer"),
     }
 }
 

@@ -13,9 +13,15 @@ use std::time::Duration;
 
 use annulus_net::client::{ChangesOptions, Error};
 use annulus_net::wire::Status;
+use annulus_net::wire::changes::{ChangesHead, ChangesRequest};
+use annulus_net::wire::hello::{FEATURE_CHANGES, Hello};
+use annulus_net::wire::login::Login;
+use annulus_net::wire::request::Outgoing;
+use annulus_net::wire::scan::Scan;
 use serde_json::{Value, json};
 
 use crate::support::nodes::{Nodes, free_ports};
+use crate::support::raw::Raw;
 use crate::support::server::{
     Server, Setup, StopOnDrop, annulus_with_input, binary, create_namespace, eventually,
     plain_command, scratch,
@@ -314,7 +320,8 @@ fn following_reader_ends_when_its_cluster_or_its_login_is_gone() {
     let reader = follow(&server, "");
     let setup = server.kill_nine();
     std::fs::remove_dir_all(setup.data_dir()).unwrap();
-    let server = setup.start();
+    // One request then covers the whole feed.
+    let server = setup.with("shards", "1").start();
     expect_end(reader, 4, "CURSOR_OTHER_CLUSTER");
 
     run(&server, "ns set default --changes 1h");
@@ -331,6 +338,36 @@ fn following_reader_ends_when_its_cluster_or_its_login_is_gone() {
     output_of(command(&server, &admin, "user revoke bob --read default"));
     output_of(command(&server, &admin, "put key rotated"));
     assert!(!expect_end(reader, 4, "DENIED").contains("rotated"));
+
+    // A request with the same ID is answered while the feed waits.
+    let login = output_of(command(&server, &admin, "user add eve --read default"));
+    let credential = login.trim().parse::<Login>().unwrap().credential();
+    let hello = Hello { credential: &credential, features: FEATURE_CHANGES, ..Hello::default() };
+    let (mut raw, welcome) = Raw::greeted(server.client, &hello).unwrap();
+    let reply = |raw: &mut Raw| {
+        std::iter::from_fn(|| raw.frame().unwrap()).find(|it| it.header.request_id == 1).unwrap()
+    };
+    let namespace = welcome.namespaces[0].id;
+    let range = namespace.placement_group().range();
+    let copy = ChangesRequest { namespace, ranges: vec![range], ..ChangesRequest::default() };
+    raw.send(1, &Outgoing::Changes(&copy.to_vec())).unwrap();
+    let (head, _) = ChangesHead::decode(&reply(&mut raw).body, namespace).unwrap();
+
+    let waiting = ChangesRequest {
+        position: head.position,
+        wait_ms: 10_000,
+        since: head.watermark,
+        prefix: b"late".to_vec(),
+        ..copy
+    };
+    let scan = Scan { namespace, count_max: 0, bytes_max: 0, flags: 0, range, after: &[] };
+    raw.send(1, &Outgoing::Changes(&waiting.to_vec())).unwrap();
+    raw.send(1, &Outgoing::Scan(scan)).unwrap();
+    assert_eq!(reply(&mut raw).status(), Status::OK);
+    output_of(command(&server, &admin, "user revoke eve --read default"));
+    output_of(command(&server, &admin, "put late secret"));
+    let page = reply(&mut raw);
+    assert!(!String::from_utf8_lossy(&page.body).contains("secret"));
 }
 
 fn copy_directory(from: &Path, to: &Path) {

@@ -90,7 +90,9 @@ impl Responder for Clients<'_> {
                 let answer = if matches!(ticket.opcode(), Some(Opcode::Scan | Opcode::Changes))
                     && !ticket.is_watch()
                 {
-                    denial = self.end_page(cx, connection, &ticket, answer.read_size());
+                    let size = answer.read_size();
+                    denial = self.feed_denial(cx, connection, &ticket).filter(|_| size > 0);
+                    self.end_page(connection, &ticket, size);
                     denial.as_ref().unwrap_or(answer)
                 } else {
                     answer
@@ -174,7 +176,7 @@ impl Responder for Clients<'_> {
             Origin::Connection(connection, ticket) if ticket.account() == 0 => {
                 cx.timings.finish(id, None);
                 cx.admission.answered();
-                self.end_page(cx, connection, &ticket, page.size());
+                self.end_page(connection, &ticket, page.size());
                 self.reply(connection, |replies| replies.page(ticket, page, next));
             }
             origin => {
@@ -193,21 +195,25 @@ impl Clients<'_> {
         reply_in(session, connection, &mut self.connections.attention, self.wires, write);
     }
 
-    /// A request for a page is about to be answered. `size` is 0 if it has failed. Returns the answer that replaces the
-    /// page of a feed.
-    fn end_page<D: Disk, R: Runtime>(
+    /// A request for a page is about to be answered. `size` is 0 if it has failed.
+    fn end_page(&mut self, connection: ConnectionKey, ticket: &Ticket, size: usize) {
+        self.connections.reservations.release(connection, ticket);
+        if let Some(session) = self.connections.sessions.get_mut(connection).filter(|_| size > 0) {
+            session.work.page_size = Some(size);
+        }
+    }
+
+    /// The answer that replaces the page of a feed, if its user has lost the permission while it waited for a change.
+    fn feed_denial<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,
         connection: ConnectionKey,
         ticket: &Ticket,
-        size: usize,
     ) -> Option<Answer<'static>> {
-        let feed = self.connections.reservations.release(connection, ticket);
-        let session = self.connections.sessions.get_mut(connection).filter(|_| size > 0)?;
-        session.work.page_size = Some(size);
-        // The user may have lost the permission while the request waited for a change.
+        let user = self.connections.sessions.get_mut(connection)?.wire.user();
+        let mut feeds = self.connections.reservations.feeds(connection, ticket);
         let denial =
-            authorize(cx, Port::Native, session.wire.user(), Action::Changes(feed?)).err()?;
+            feeds.find_map(|it| authorize(cx, Port::Native, user, Action::Changes(it)).err())?;
         Some(Answer::Failure(denial.failure()))
     }
 

@@ -5,7 +5,8 @@
 //!
 //! Invariant: a reservation lasts until the page is answered, even if its connection is closed before.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId};
@@ -61,25 +62,35 @@ pub(crate) struct WaitingPage {
     pub(crate) query: PageQuery,
 }
 
-/// The memory that is reserved for the replies of pages under way, by connection, request ID and sequence number.
+/// The memory that is reserved for the replies of pages under way, by connection and request ID.
 #[derive(Debug, Default)]
-pub(crate) struct Reservations {
-    /// With the namespace, if the page is of a feed.
-    charges: BTreeMap<(ConnectionKey, u32, u64), (Charge, Option<NamespaceId>)>,
-    next: u64,
+pub(crate) struct Reservations(BTreeMap<(ConnectionKey, u32), PagesOfId>);
+
+/// A client may use one ID for several requests, and an answer does not reveal to which of them it belongs.
+#[derive(Debug, Default)]
+struct PagesOfId {
+    charges: VecDeque<Charge>,
+    feeds: BTreeSet<NamespaceId>,
 }
 
 impl Reservations {
-    /// Ends the reservation of a page that is answered. A client may use one ID for several requests.
-    /// Returns the namespace of a feed.
-    pub(crate) fn release(
-        &mut self,
+    /// The namespaces to whose feeds the answer with this ticket may belong.
+    pub(crate) fn feeds(
+        &self,
         connection: ConnectionKey,
         ticket: &Ticket,
-    ) -> Option<NamespaceId> {
-        let id = ticket.request_id();
-        let of_request = (connection, id, 0)..(connection, id, u64::MAX);
-        self.charges.extract_if(of_request, |_, _| true).next().and_then(|(_, (_, feed))| feed)
+    ) -> impl Iterator<Item = NamespaceId> {
+        self.0.get(&(connection, ticket.request_id())).into_iter().flat_map(|it| &it.feeds).copied()
+    }
+
+    /// Ends the reservation of a page that is answered.
+    pub(crate) fn release(&mut self, connection: ConnectionKey, ticket: &Ticket) {
+        if let Entry::Occupied(mut pages) = self.0.entry((connection, ticket.request_id())) {
+            pages.get_mut().charges.pop_front();
+            if pages.get().charges.is_empty() {
+                pages.remove();
+            }
+        }
     }
 }
 
@@ -129,16 +140,16 @@ pub(super) fn begin_pages<D: Disk, R: Runtime>(
             break;
         }
         work.settle_replies(replies);
-        let Reservations { charges, next } = &mut requests.connections.reservations;
-        *next += 1;
-        let (charge, feed) =
-            charges.entry((connection, page.ticket.request_id(), *next)).or_default();
+        let id = (connection, page.ticket.request_id());
+        let pages = requests.connections.reservations.0.entry(id).or_default();
         if let PageQuery::Changes(request) = &page.query {
-            *feed = Some(request.namespace);
+            pages.feeds.insert(request.namespace);
         }
+        let mut charge = Charge::default();
         if !page.query.may_idle() {
             charge.set(budget, Purpose::Expected, bytes);
         }
+        pages.charges.push_back(charge);
         *page.query.bytes_max() = size;
         let (origin, deadline) = (Origin::Connection(connection, page.ticket), page.deadline);
         match page.query {

@@ -204,12 +204,13 @@ pub(crate) enum Command {
         At the prompt, type commands without `annulus`. `use NAME` switches to another namespace. \
         `exit` or Ctrl-D quits.")]
     Shell(ShellArguments),
-    /// Import keys from a JSON, CSV or TSV file, or from Redis.
+    /// Import keys from a JSON, CSV or TSV file, or from Redis, etcd or Consul.
     #[command(after_help = "Examples:\n  \
         annulus import data.jsonl\n  \
         annulus import users.csv\n  \
         annulus import dump.rdb\n  \
         annulus import redis://cache.example.com:6379\n  \
+        etcdctl get '' --prefix -w json | annulus import - --format etcd\n  \
         zcat data.tsv.gz | annulus import - --format tsv\n\n\
         JSON: objects such as `{\"key\":\"k\",\"value\":\"v\",\"ttl\":\"12h\"}`, one per line or \
         in an array. Use `key_base64` and `value_base64` for binary data, and `item` for \

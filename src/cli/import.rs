@@ -2,8 +2,9 @@
 //!
 //! ```text
 //! input.rs     bytes -> text: gzip, UTF-16, code pages; refuses binary data
-//! form.rs      detects the format; refuses ambiguous text
+//! form.rs      detects the format; refuses ambiguous text; foreign.rs: recognizes other databases' exports
 //! records.rs   text -> keys: lines, JSON values; table.rs: CSV; cqlsh.rs; tsv.rs; redis.rs: `redis-cli --csv`
+//! kv_export.rs an export of etcd or Consul -> keys; splitter.rs: its JSON -> objects
 //! titles.rs    decides which rows above the data are skipped; columns.rs: the names in a header row
 //! warnings.rs  reports doubtful decisions; artifacts.rs: formatting in a row that would be stored as data
 //! reader.rs    keys -> checked keys; overwrites.rs, sorter.rs: duplicate keys; checkpoint.rs: resuming
@@ -22,15 +23,18 @@ mod checkpoint;
 mod columns;
 mod cqlsh;
 mod error;
+mod foreign;
 mod form;
 mod ignored_item;
 mod input;
+mod kv_export;
 mod migrate;
 mod overwrites;
 mod reader;
 mod records;
 mod redis;
 mod sorter;
+mod splitter;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -122,6 +126,17 @@ impl FormatOptions {
         FormatOptions { format: Format::Csv, delimiter: self.delimiter.or(Some(b'\t')), ..self }
     }
 
+    fn is_json(&self) -> bool {
+        matches!(self.format, Format::Jsonl | Format::Etcd | Format::Consul)
+    }
+
+    fn numbering(&self) -> Numbering {
+        match self.format {
+            Format::Etcd | Format::Consul => Numbering::Entries,
+            _ => Numbering::Lines,
+        }
+    }
+
     /// The number of lines that are certainly above the data.
     fn header_lines(&self) -> u64 {
         match self.header {
@@ -152,6 +167,23 @@ impl FormatOptions {
     }
 }
 
+/// What the positions in messages count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Numbering {
+    Lines,
+    /// The keys of an export, which may all be on one line.
+    Entries,
+}
+
+impl Numbering {
+    fn unit(self) -> &'static str {
+        match self {
+            Numbering::Lines => "line",
+            Numbering::Entries => "entry",
+        }
+    }
+}
+
 /// Format by the extension of a file, without `.gz`; else JSON lines.
 fn format_by_name(file: &Path) -> Format {
     let name = file.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
@@ -173,10 +205,20 @@ fn read_keys(
     if options.header_lines() > 0 {
         text.extend_to_lines(options.header_lines().saturating_add(1)).map_err(FileError::Read)?;
     }
+    // The first line of indented JSON is only a bracket.
+    let head = text.sample().0;
+    if options.is_json() && (foreign::begins_as_json(head) || head.trim_ascii().is_empty()) {
+        text.extend_to_object().map_err(FileError::Read)?;
+    }
+    // Valid lines may follow a first line that resembles an export.
+    if options.format == Format::Jsonl && foreign::recognize(text.sample().0).is_some() {
+        text.extend_fully().map_err(FileError::Read)?;
+    }
     let (sample, is_whole) = text.sample();
-    let form = form::form_of(sample, is_whole, options)?;
+    let (form, advice) = form::detect(sample, is_whole, options)?;
     let is_foreign = matches!(form, Form::Tsv(_)) && form::has_foreign_lines(sample);
-    let mut warnings = Vec::from_iter(is_foreign.then_some(Warning::NotUtf8));
+    let mut warnings = Vec::from_iter(advice);
+    warnings.extend(is_foreign.then_some(Warning::NotUtf8));
     warnings.extend(options.ignored_by(&form).chain(form.warnings().iter().cloned()));
     Ok(Records::new(text, form, warnings))
 }
@@ -318,15 +360,20 @@ fn progress_bar(bar: ProgressBar, template: &str) -> ProgressBar {
     }
 }
 
-/// A Redis key for a message, shortened and with its binary bytes escaped.
+/// A Redis key for a message.
 fn key_name(database: u64, key: &[u8]) -> String {
+    format!("database {database}, key {}", quote_key(key))
+}
+
+/// A key for a message, shortened and with its binary bytes escaped.
+fn quote_key(key: &[u8]) -> String {
     let shown = &key[..key.len().min(100)];
     let text = match std::str::from_utf8(shown) {
         Ok(text) if !text.contains(char::is_control) => text.to_owned(),
         _ => shown.escape_ascii().to_string(),
     };
     let more = if shown.len() < key.len() { "..." } else { "" };
-    format!("database {database}, key `{text}{more}`")
+    format!("`{text}{more}`")
 }
 
 struct Import {
@@ -386,19 +433,24 @@ impl Import {
             if arguments.fail_on_warning && !reader.warnings.is_empty() {
                 return Err(fatal_warning());
             }
+            let origin = match reader.numbering {
+                Numbering::Lines => Origin::Line(number),
+                Numbering::Entries => Origin::Entry(number),
+            };
             match (line, &mut checkpoint) {
-                (Ok(line), None) => self.write(Origin::Line(number), line),
+                (Ok(line), None) => self.write(origin, line),
                 (Ok(line), Some(checkpoint)) => {
                     if checkpoint.begin(&line)? {
                         checkpoint.skip(&self.namespace, line);
                     } else {
                         checkpoint.check_skipped()?;
-                        self.write(Origin::Line(number), line);
+                        self.write(origin, line);
                     }
                     self.end_record(checkpoint)?;
                 }
                 (Err(error), _) => {
-                    self.tally.fail(format_args!("line {number}"), Exit::Usage, &error.to_string());
+                    let position = format!("{} {number}", reader.numbering.unit());
+                    self.tally.fail(position, Exit::Usage, &error.to_string());
                     if arguments.strict {
                         return Err(Failure::usage("stopped at the first invalid line (--strict)"));
                     }
@@ -588,6 +640,8 @@ impl Import {
 enum Origin {
     /// The line of a text with this number.
     Line(u64),
+    /// The entry of an export with this number.
+    Entry(u64),
     /// The Redis database with this number.
     Database(u64),
 }
@@ -606,6 +660,7 @@ impl Display for Sent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.origin {
             Origin::Line(number) => write!(f, "line {number}"),
+            Origin::Entry(number) => write!(f, "entry {number}, key {}", quote_key(&self.line.key)),
             Origin::Database(database) => f.write_str(&key_name(database, &self.line.key)),
         }
     }

@@ -56,6 +56,29 @@ fn overwritten_rows_are_reported_and_warnings_can_be_fatal() {
 }
 
 #[test]
+fn etcd_and_consul_exports_are_decoded() {
+    let dir = scratch();
+    let server = start(&dir);
+    let etcd = r#"{"kvs":[{"key":"YQ==","value":"Yg=="},{"key":"Yw==","lease":7}],"count":2}"#;
+    let consul = r#"[{"key":"a","flags":0,"value":"Yg=="},{"key":"c","flags":7,"value":""}]"#;
+    for (format, text) in [("etcd", etcd), ("consul", consul)] {
+        let _ = server.cli(&["ns", "create", format, "--mode", "linearizable"]).expect_code(0);
+        let path = file(&dir, "export.json", text);
+        let import = ["import", &path, "--ns", format, "--format", format, "--fail-on-warning"];
+        let ran = server.cli(&import[..4]).expect_code(2);
+        assert!(ran.stderr.contains(&format!("use --format {format}")), "{ran:?}");
+        let ran = server.cli(&import).expect_code(2);
+        assert!(ran.stderr.contains("such as `c`") && count(&server, format) == 0, "{ran:?}");
+        assert_eq!(server.cli(&import[..6]).expect_code(0).json()["written"], 2);
+        assert_eq!(server.cli(&["get", "a", "--ns", format]).text(), "b");
+
+        fs::write(&path, &text[..50]).unwrap();
+        let ran = server.cli(&import[..6]).expect_code(2);
+        assert!(ran.stderr.contains("entry 2: the export is cut off"), "{ran:?}");
+    }
+}
+
+#[test]
 fn export_fails_if_its_namespace_is_truncated_meanwhile() {
     let dir = scratch();
     let server = start(&dir);

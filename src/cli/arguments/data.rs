@@ -235,6 +235,10 @@ pub(crate) enum Format {
     Redis,
     /// CSV from `COPY TO` in cqlsh.
     Cqlsh,
+    /// Output of `etcdctl get -w json`.
+    Etcd,
+    /// Output of `consul kv export`.
+    Consul,
 }
 
 /// How often cqlsh has escaped the backslashes of a file.

@@ -65,6 +65,75 @@ pub(super) enum FileError {
         "is not ordinary CSV: its quotes are escaped as by COPY TO in cqlsh; use --format cqlsh"
     )]
     CqlshOutput,
+    #[error("{0}")]
+    Foreign(ForeignExport),
+    #[error("does not begin with JSON; export the keys with `{}`", .0.export_command())]
+    NotAnExport(Store),
+}
+
+/// A database whose JSON export import can read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Store {
+    Etcd,
+    Consul,
+}
+
+impl Store {
+    /// The value of `--format`.
+    pub(super) fn format(self) -> &'static str {
+        match self {
+            Store::Etcd => "etcd",
+            Store::Consul => "consul",
+        }
+    }
+
+    pub(super) fn export_command(self) -> &'static str {
+        match self {
+            Store::Etcd => "etcdctl get '' --prefix -w json",
+            Store::Consul => "consul kv export",
+        }
+    }
+
+    /// What the export encodes in Base64.
+    pub(super) fn encoded_fields(self) -> &'static str {
+        match self {
+            Store::Etcd => "keys and values",
+            Store::Consul => "values",
+        }
+    }
+}
+
+const DYNAMODB_KEYS: &str = "Replace PK with the name of the partition key. If the table has a sort \
+    key, add `item` in the same way as `key`, and import into a namespace from `annulus ns create \
+    NAME --items`";
+
+/// The export of another database, with the way to import it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ForeignExport {
+    #[error("looks like the output of `{}`; use --format {}", .0.export_command(), .0.format())]
+    Readable(Store),
+    /// Contains the start of the jq program, which selects the items.
+    #[error(
+        "looks like a DynamoDB export, which does not name its key; convert it with `gzip -dcf FILE \
+         | jq -c '{0}{{key: .\"PK\"[], value: tojson}}' | annulus import -`. {DYNAMODB_KEYS}"
+    )]
+    DynamoDb(&'static str),
+    #[error(
+        "looks like an incremental DynamoDB export; convert it with `gzip -dcf FILE | jq -c \
+         '{{key: .Keys.\"PK\"[]}} + if .NewImage then {{value: (.NewImage | tojson)}} else \
+         {{deleted: true}} end' | annulus import -`. {DYNAMODB_KEYS}"
+    )]
+    DynamoDbIncrement,
+    #[error(
+        "looks like the manifest of a DynamoDB export; pass a file of its `data` directory to see \
+         how to convert the items"
+    )]
+    DynamoDbManifest,
+    #[error(
+        "looks like a DynamoDB export in Amazon Ion; export the table as DynamoDB JSON, and pass \
+         one of those files to see how to convert it"
+    )]
+    DynamoDbIon,
 }
 
 /// Why a CSV file is not a table of keys and values.

@@ -1,4 +1,5 @@
-//! Detects the format of a text: JSON lines, JSON values, TSV, CSV, or the output of `redis-cli --csv`.
+//! Detects the format of a text: JSON lines, JSON values, TSV, CSV, the output of `redis-cli --csv`, or an export
+//! of etcd or Consul.
 //!
 //! Invariant: an ambiguous or unknown format is refused with a remedy, from the beginning of the text and
 //! before anything is stored. A bad JSON line is reported as such. In a valid TSV file of two columns, quotes and
@@ -11,8 +12,10 @@ use crate::cli::arguments::Format;
 use crate::cli::import::FormatOptions;
 use crate::cli::import::columns::{Column, ColumnList, names_key_and_value};
 use crate::cli::import::cqlsh::Recognizer;
-use crate::cli::import::error::{FileError, TableDefect};
+use crate::cli::import::error::{FileError, ForeignExport, Store, TableDefect};
+use crate::cli::import::foreign;
 use crate::cli::import::input::MARK;
+use crate::cli::import::kv_export::KvExport;
 use crate::cli::import::records::{Form, Values};
 use crate::cli::import::redis::{self, FormatMatch, match_format};
 use crate::cli::import::table::{self, Table};
@@ -20,10 +23,35 @@ use crate::cli::import::tsv::{self, Tsv};
 use crate::cli::import::warnings::Warning;
 use crate::cli::lines::{Line, LineFormat, unescape_tsv};
 
-/// The format of a text that begins with `sample`. `is_whole`: nothing follows.
+/// The format of a text that begins with `sample`, and a warning if the text resembles another database's export.
+/// `is_whole`: nothing follows.
 ///
 /// # Errors
 /// What is wrong, as text that follows the name of the file.
+pub(super) fn detect(
+    sample: &[u8],
+    is_whole: bool,
+    options: &FormatOptions,
+) -> Result<(Form, Option<Warning>), FileError> {
+    let form = form_of(sample, is_whole, options);
+    match (foreign::recognize(sample), options.format) {
+        (None, Format::Jsonl) if !options.is_format_given => {
+            Ok((form?, foreign::suspect_base64(sample).map(Warning::Base64)))
+        }
+        (None, _)
+        | (Some(ForeignExport::Readable(Store::Etcd)), Format::Etcd)
+        | (Some(ForeignExport::Readable(Store::Consul)), Format::Consul) => Ok((form?, None)),
+        (Some(export), _) => match form {
+            // In a table, JSON can be data, but a lone bracket is no row.
+            Ok(form) if !options.is_json() && !foreign::is_indented(sample) => {
+                Ok((form, Some(Warning::Foreign(export))))
+            }
+            _ => Err(FileError::Foreign(export)),
+        },
+    }
+}
+
+/// The same, without looking for the exports of other databases.
 pub(super) fn form_of(
     sample: &[u8],
     is_whole: bool,
@@ -39,6 +67,8 @@ pub(super) fn form_of(
         Format::Tsv => tsv_form(text, is_whole, end, options, whole_lines),
         Format::Redis => Ok(Form::Redis { line_end: end, warning: None }),
         Format::Jsonl => json_form(text, end, whole_lines),
+        Format::Etcd => export_form(text, Store::Etcd),
+        Format::Consul => export_form(text, Store::Consul),
         Format::Csv | Format::ExcelTsv | Format::Cqlsh => {
             if text.contains(&0) {
                 return Err(FileError::Binary);
@@ -57,6 +87,14 @@ pub(super) fn form_of(
                 _ => csv_form(text, is_whole, end, options, whole_lines),
             }
         }
+    }
+}
+
+/// Even an export without keys contains JSON, so empty input means that the export has failed.
+fn export_form(text: &[u8], store: Store) -> Result<Form, FileError> {
+    match foreign::begins_as_json(text) {
+        true => Ok(Form::Export(Box::new(KvExport::new(store)))),
+        false => Err(FileError::NotAnExport(store)),
     }
 }
 

@@ -121,6 +121,19 @@ impl Peeked {
         })
     }
 
+    /// Waits until the beginning contains the end of a JSON object, if it has room for that.
+    pub(super) fn extend_to_object(&mut self) -> io::Result<()> {
+        if self.head.get_ref().contains(&b'}') {
+            return Ok(());
+        }
+        self.extend_until(|_, new| new.contains(&b'}'))
+    }
+
+    /// Waits until the beginning is as long as that of a regular file.
+    pub(super) fn extend_fully(&mut self) -> io::Result<()> {
+        self.extend_until(|_, _| false)
+    }
+
     /// Adds to the beginning until it is full or `is_enough`, which receives the beginning and its newest part.
     fn extend_until(&mut self, mut is_enough: impl FnMut(&[u8], &[u8]) -> bool) -> io::Result<()> {
         let (head, mut chunk) = (self.head.get_mut(), vec![0; CHUNK_SIZE]);
@@ -257,6 +270,14 @@ fn other_than_text(head: &[u8]) -> Option<(&'static str, &'static str)> {
         [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, 0x59, ..] => {
             Some(("compressed with bzip2", "unpack it with `bzip2 -dc FILE | annulus import -`"))
         }
+        _ if head.get(16..24) == Some(b"\xed\xda\x0c\xed\x02\0\0\0") => Some((
+            "an etcd snapshot or another Bolt database",
+            "import the output of `etcdctl get '' --prefix -w json` with --format etcd",
+        )),
+        _ if head.starts_with(b"meta.json\0") && has(b"state.bin\0") => Some((
+            "a Consul snapshot",
+            "import the output of `consul kv export` with --format consul",
+        )),
         _ if head.get(257..262) == Some(b"ustar") => {
             Some(("a tar archive", "unpack it with `tar -xOf FILE | annulus import -`"))
         }

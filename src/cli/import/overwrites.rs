@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::hash::RandomState;
 
+use crate::cli::import::Numbering;
 use crate::cli::import::sorter::{Sorter, SpillError, fingerprint};
 use crate::cli::lines::Line;
 
@@ -30,8 +31,9 @@ impl OverwriteDetector {
         self.lines.push([high, low, number]);
     }
 
-    pub(super) fn finish(self) -> Result<Overwrites, SpillError> {
-        let (mut found, mut previous) = (Overwrites::default(), None);
+    pub(super) fn finish(self, numbering: Numbering) -> Result<Overwrites, SpillError> {
+        let mut found = Overwrites { count: 0, numbering, examples: BTreeSet::new() };
+        let mut previous = None;
         self.lines.drain(|[high, low, number]| {
             if let Some((key, earlier)) = previous.replace(([high, low], number))
                 && key == [high, low]
@@ -48,9 +50,10 @@ impl OverwriteDetector {
 }
 
 /// The lines that a later line has overwritten.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Overwrites {
     pub(super) count: u64,
+    numbering: Numbering,
     /// The first overwriting lines, each with the line that it overwrites.
     examples: BTreeSet<(u64, u64)>,
 }
@@ -59,8 +62,9 @@ impl fmt::Display for Overwrites {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rows = if self.count == 1 { "row is" } else { "rows are" };
         write!(f, "{} {rows} overwritten by a later row with a duplicate key (", self.count)?;
+        let unit = self.numbering.unit();
         for (at, (later, earlier)) in self.examples.iter().enumerate() {
-            write!(f, "{}line {earlier} by line {later}", if at > 0 { ", " } else { "" })?;
+            write!(f, "{}{unit} {earlier} by {unit} {later}", if at > 0 { ", " } else { "" })?;
         }
         let more = if self.count > self.examples.len() as u64 { ", ..." } else { "" };
         write!(f, "{more}); to keep every row, give each a unique key, or a unique key and item")
@@ -77,7 +81,7 @@ mod tests {
         let line = |key: u64| Line::pair(key.to_le_bytes().into(), Vec::new());
         (1..=30).for_each(|number| detector.add(number, &line(number % 10)));
         detector.add(31, &Line { is_hashed: true, ..line(1) });
-        let found = detector.finish().unwrap();
+        let found = detector.finish(Numbering::Lines).unwrap();
         assert_eq!((found.count, found.examples.len()), (20, EXAMPLES_MAX));
         assert!(found.to_string().contains("(line 1 by line 11, line 2 by line 12, "), "{found}");
     }

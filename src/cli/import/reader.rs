@@ -9,10 +9,10 @@ use annulus_net::client::BlockingClient;
 
 use crate::cli::Failure;
 use crate::cli::arguments::Header;
-use crate::cli::import::FormatOptions;
 use crate::cli::import::overwrites::OverwriteDetector;
 use crate::cli::import::records::{Found, Records};
 use crate::cli::import::warnings::Warning;
+use crate::cli::import::{FormatOptions, Numbering};
 use crate::cli::lines::{Line, LineError};
 use crate::cli::output::print_error;
 
@@ -24,6 +24,7 @@ pub(super) struct Reader {
     /// `None` in a `siblings` namespace, where no line overwrites another.
     overwrites: Option<OverwriteDetector>,
     is_empty: bool,
+    pub(super) numbering: Numbering,
     /// Number of lines that a later line overwrites, once that is known.
     pub(super) overwritten: Option<u64>,
     /// The warnings that were printed. Each kind occurs once.
@@ -51,6 +52,7 @@ impl Reader {
             has_items: options.has_items,
             overwrites: (!has_siblings).then(OverwriteDetector::new),
             is_empty: true,
+            numbering: options.numbering(),
             overwritten: has_siblings.then_some(0),
             warnings: Vec::new(),
         };
@@ -77,7 +79,7 @@ impl Reader {
 
     /// Reports the lines that overwrite each other, among those that were read.
     pub(super) fn finish(&mut self) {
-        match self.overwrites.take().map(OverwriteDetector::finish) {
+        match self.overwrites.take().map(|overwrites| overwrites.finish(self.numbering)) {
             Some(Ok(found)) => {
                 self.overwritten = Some(found.count);
                 if found.count > 0 {

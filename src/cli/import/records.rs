@@ -10,8 +10,10 @@ use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 
 use crate::cli::import::artifacts::ArtifactDetector;
 use crate::cli::import::input::{MARK, Peeked, SKIP_MAX, endless};
+use crate::cli::import::kv_export::KvExport;
 use crate::cli::import::migrate::now_unix_ms;
 use crate::cli::import::redis;
+use crate::cli::import::splitter::is_separator;
 use crate::cli::import::table::Table;
 use crate::cli::import::tsv::Tsv;
 use crate::cli::import::warnings::Warning;
@@ -25,6 +27,8 @@ pub(super) enum Form {
     Tsv(Tsv),
     /// JSON objects over several lines, or in an array.
     Values(Values),
+    /// An export of etcd or Consul.
+    Export(Box<KvExport>),
     /// CSV.
     Table(Box<Table>),
     /// Output of `redis-cli --csv`. `warning` is set unless the user specified this format.
@@ -38,12 +42,12 @@ impl Form {
             Form::Table(table) => &table.warnings,
             Form::Tsv(tsv) => &tsv.warnings,
             Form::Redis { warning, .. } => warning.as_slice(),
-            Form::JsonLines(_) | Form::Values(_) => &[],
+            Form::JsonLines(_) | Form::Values(_) | Form::Export(_) => &[],
         }
     }
 }
 
-/// A line number, with the parsed line or an error.
+/// The number of a line or of an export's entry, with the parsed line or an error.
 pub(super) type Found = (u64, Result<Line, LineError>);
 
 /// Reads keys.
@@ -101,6 +105,9 @@ impl Records {
 
     /// A warning about the rows read so far that has not been returned yet.
     pub(super) fn next_warning(&mut self) -> Option<Warning> {
+        if let Form::Export(export) = &mut self.form {
+            return export.next_difference().map(Warning::Export);
+        }
         self.expiries.next_warning().or_else(|| self.artifacts()?.next_warning())
     }
 
@@ -108,7 +115,7 @@ impl Records {
         match &mut self.form {
             Form::Table(table) => Some(&mut table.artifacts),
             Form::Tsv(tsv) => Some(&mut tsv.artifacts),
-            Form::JsonLines(_) | Form::Values(_) | Form::Redis { .. } => None,
+            Form::JsonLines(_) | Form::Values(_) | Form::Export(_) | Form::Redis { .. } => None,
         }
     }
 
@@ -117,7 +124,7 @@ impl Records {
         match &self.form {
             Form::Table(table) => Some(table.lines_read()),
             Form::Tsv(_) => Some(self.number),
-            Form::JsonLines(_) | Form::Values(_) | Form::Redis { .. } => None,
+            Form::JsonLines(_) | Form::Values(_) | Form::Export(_) | Form::Redis { .. } => None,
         }
     }
 
@@ -140,6 +147,7 @@ impl Records {
             let end = match &mut self.form {
                 Form::Table(table) => return table.next(&mut self.input),
                 Form::Values(values) => return values.next(&mut self.input, self.size_max),
+                Form::Export(export) => return export.next(&mut self.input, self.size_max),
                 Form::Tsv(tsv) => tsv.line_end,
                 Form::JsonLines(end) | Form::Redis { line_end: end, .. } => *end,
             };
@@ -235,9 +243,7 @@ impl Values {
                 b'[' => (self.open, self.open_line) = (self.open + 1, self.line),
                 b']' => self.open = self.open.saturating_sub(1),
                 b'\n' => self.line += 1,
-                // Separators: 0x1e begins a value of a JSON text sequence; the last three are a byte-order
-                // mark.
-                b' ' | b'\t' | b'\r' | b',' | 0x1e | 0x1a | 0xef | 0xbb | 0xbf => {}
+                _ if is_separator(byte) => {}
                 _ => return self.stray(input).map(Some),
             }
             input.consume(1);

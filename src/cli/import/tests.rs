@@ -8,7 +8,7 @@ use flate2::write::GzEncoder;
 use super::*;
 use crate::cli::lines::LineError;
 
-fn options(name: &str) -> FormatOptions {
+pub(super) fn options(name: &str) -> FormatOptions {
     FormatOptions {
         format: format_by_name(Path::new(name)),
         is_format_given: false,
@@ -22,7 +22,7 @@ fn options(name: &str) -> FormatOptions {
     }
 }
 
-fn read_keys(
+pub(super) fn read_keys(
     file: Box<dyn io::Read>,
     is_stream: bool,
     options: &FormatOptions,
@@ -77,7 +77,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// The same text in the encodings of different programs.
-fn savings(text: &str) -> Vec<(&'static str, Vec<u8>)> {
+pub(super) fn savings(text: &str) -> Vec<(&'static str, Vec<u8>)> {
     let marked = format!("\u{feff}{text}");
     let (windows, mac) = (text.replace('\n', "\r\n"), text.replace('\n', "\r"));
     vec![

@@ -6,7 +6,8 @@
 
 use crate::cli::import::FormatOptions;
 use crate::cli::import::artifacts::Artifact;
-use crate::cli::import::error::delimiter_options;
+use crate::cli::import::error::{ForeignExport, Store, delimiter_options};
+use crate::cli::import::kv_export::Difference;
 use crate::cli::import::overwrites::Overwrites;
 
 /// Formatting that will be stored as data, or input that is left out, with the option that prevents it.
@@ -94,6 +95,18 @@ pub(super) enum Warning {
     OnlyHeader,
     #[error("nothing was imported, because the input contains no records")]
     NoRecords,
+    #[error("the input {0}")]
+    Foreign(ForeignExport),
+    #[error(
+        "the {} look like Base64, as in the output of `{}`, but are stored as text; use --format {} \
+         to decode them, or --format jsonl to confirm this format",
+        .0.encoded_fields(),
+        .0.export_command(),
+        .0.format()
+    )]
+    Base64(Store),
+    #[error("{0}")]
+    Export(Difference),
 }
 
 fn title_advice(rows: usize) -> String {

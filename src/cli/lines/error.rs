@@ -113,6 +113,19 @@ pub(crate) enum LineError {
     HexEscape,
     #[error("unknown escape sequence; use --format csv for ordinary CSV")]
     RedisEscape,
+    #[error("`{0}` is not Base64; if the file is already decoded, use --format jsonl")]
+    ExportBase64(&'static str),
+    #[error("expected an object with a key and a value; skipping the text up to the next object")]
+    StrayText,
+    #[error("the export is cut off here, or a quote or bracket is missing; export the keys again")]
+    TruncatedExport,
+    #[error(
+        "missing, because etcd has more keys than the export contains (`more` is true); export \
+         again without --limit, or import the remaining pages too"
+    )]
+    LimitedExport,
+    #[error("missing, because the export only counts the keys; export again without --count-only")]
+    CountOnlyExport,
 }
 
 impl LineError {

@@ -276,11 +276,15 @@ fn redis_commands() -> String {
         (Some(redis::Class::Database), "Database"),
         (Some(redis::Class::Connection), "Connection and server"),
     ] {
-        let rows = commands.iter().filter(|(.., own)| *own == class).map(|(name, arity, _)| {
+        let mut by_arity = BTreeMap::<_, Vec<String>>::new();
+        for (name, arity, _) in commands.iter().filter(|(.., own)| *own == class) {
             let more = if *arity < 0 { " or more" } else { "" };
-            [code(name.to_uppercase()), format!("{}{more}", arity.abs() - 1)]
-        });
-        text.push_str(&format!("\n## {heading}\n{}", table(["Command", "Arguments"], rows)));
+            by_arity.entry((arity.abs() - 1, more)).or_default().push(code(name.to_uppercase()));
+        }
+        let rows = by_arity
+            .iter()
+            .map(|((count, more), names)| [names.join(", "), format!("{count}{more}")]);
+        text.push_str(&format!("\n## {heading}\n{}", table(["Commands", "Arguments"], rows)));
     }
     text
 }

@@ -14,6 +14,22 @@ use crate::config::Flags;
 /// A description of at most so many words is repeated, because a link to it would not be shorter.
 const REPEATED_WORDS_MAX: usize = 7;
 
+/// Commands whose notes in `--help` only summarize a guide. The page links to the guide instead.
+const GUIDES: &[(&str, &str)] = &[
+    ("annulus del", "[Delete items](../using/items.md#delete-items)"),
+    (
+        "annulus import",
+        "[Import and export](../using/import-export.md) and \
+         [Migrate from Redis](../using/migrate-from-redis.md)",
+    ),
+    ("annulus changes", "[Change feed](../using/change-feed.md)"),
+    ("annulus drain", "[Restart a host](../operating/maintenance.md#restart-a-host)"),
+    ("annulus replace", "[Remove a dead node](../operating/scaling.md#remove-a-dead-node)"),
+    ("annulus split", "[Split partitions](../operating/scaling.md#split-partitions)"),
+    ("annulus cert rotate", "[Security](../operating/security.md#rotate-the-cluster-secret)"),
+    ("annulus restore", "[Restore a backup](../operating/backup.md#restore-a-backup)"),
+];
+
 /// A command that has a section.
 struct Section<'a> {
     /// The group that begins with this command.
@@ -166,6 +182,9 @@ impl<'a> Section<'a> {
 
     /// The paragraphs that follow the examples.
     fn notes(&self) -> String {
+        if let Some((_, guide)) = GUIDES.iter().find(|(name, _)| *name == self.name) {
+            return format!("\nSee {guide}.\n");
+        }
         let help = self.command.get_after_help().map(ToString::to_string).unwrap_or_default();
         let notes = help.split("\n\n").filter(|paragraph| !paragraph.starts_with("Example"));
         notes.flat_map(|paragraph| ["\n", paragraph.trim(), "\n"]).collect()

@@ -45,6 +45,7 @@ fn tracked_reads_are_invalidated_or_refused() {
     );
 
     let mut client = Client::new(address);
+    assert!(client.line("CLIENT TRACKING ON BCAST REDIRECT 7").starts_with("-ERR cannot redirect"));
     client.expect_replies("CLIENT TRACKING ON BCAST PREFIX k|GET j", "+OK|$1|1");
     expect_refusal(&mut client);
     client.expect_replies("RESET|GET k|CLIENT GETREDIR", "+RESET|$1|1|:-1");

@@ -32,8 +32,8 @@ pub(super) enum Contribution {
     Nothing,
     /// All keys, although other nodes may list some too.
     Overlapping,
-    /// All keys, only in case that the client uses a superseded map. They must not be counted.
-    Precaution,
+    /// All keys, only in case that the client uses a superseded map. Only the keys of the share are counted.
+    Precaution(Option<Share>),
 }
 
 /// What a node knows about a listing, apart from the maps that were read.
@@ -45,7 +45,7 @@ struct Listing {
     /// False during an upgrade, when the other nodes may list their slots in any case.
     are_maps_exchanged: bool,
     client: Option<Reader>,
-    /// Spans the slots that the connection has sent since the map last changed.
+    /// Spans slots that the client's map evidently assigns to this node.
     used_slots: Range<usize>,
     pattern: Vec<u8>,
     now_us: u64,
@@ -88,25 +88,28 @@ impl Listing {
         let Some(share) = Share::of(self.own, &self.live) else { return Contribution::Overlapping };
         let lacks_a_node = |map: &SlotMap| !self.live.iter().all(|node| map.contains(*node));
         let held = reads.held_by(self.client, self.now_us);
-        // While a node is down, slots would have to be divided anew at its return, possibly during a listing.
-        if !self.are_maps_exchanged || !(self.is_any_down || reads.maps().any(lacks_a_node)) {
-            return match held.first().copied().is_some_and(lacks_a_node) {
-                true => Contribution::Overlapping,
-                false => Contribution::Slots(share),
-            };
-        }
         // Jedis sends a pattern with a hash tag only to the node of the tag's slot.
         let is_literal = |part: &[u8]| !part.iter().any(|byte| b"*?[\\".contains(byte));
-        if let Some(tag) = tag_of(&self.pattern).filter(|it| is_literal(&self.pattern[it.clone()]))
-        {
-            let shares = held.iter().filter_map(|map| Share::of(self.own, &map.nodes));
-            if shares.chain([share]).any(|it| it.contains(&self.pattern)) {
-                return Contribution::Overlapping;
-            }
-            // All matching keys are then in that slot.
-            if is_literal(&self.pattern[..tag.start]) {
-                return Contribution::Nothing;
-            }
+        let tag = tag_of(&self.pattern).filter(|it| is_literal(&self.pattern[it.clone()]));
+        let has_tag = |it: Share| tag.is_some() && it.contains(&self.pattern);
+        let mut held_shares = held.iter().filter_map(|map| Share::of(self.own, &map.nodes));
+        if !has_tag(share) && held_shares.any(has_tag) {
+            return Contribution::Overlapping;
+        }
+        // While a node is down, slots would have to be divided anew at its return, possibly during a listing.
+        if !self.are_maps_exchanged || !(self.is_any_down || reads.maps().any(lacks_a_node)) {
+            return match held.iter().copied().position(lacks_a_node) {
+                Some(0) => Contribution::Overlapping,
+                Some(_) => Contribution::Precaution(Some(share)),
+                None => Contribution::Slots(share),
+            };
+        }
+        if has_tag(share) {
+            return Contribution::Overlapping;
+        }
+        // All matching keys are then in the tag's slot.
+        if tag.is_some_and(|it| is_literal(&self.pattern[..it.start])) {
+            return Contribution::Nothing;
         }
         let chosen = reads.best_known(&self.live).expect("this node is up");
         let substitutes =
@@ -114,7 +117,7 @@ impl Listing {
         if chosen == self.own || held.first().is_some_and(substitutes) {
             Contribution::All
         } else if held.iter().any(|map| substitutes(map) && self.may_use(map)) {
-            Contribution::Precaution
+            Contribution::Precaution(None)
         } else {
             Contribution::Nothing
         }
@@ -186,6 +189,7 @@ mod tests {
             for (client, nodes) in (0u8..).zip(read) {
                 assert_eq!(copies(&reads, client, nodes, "*", true), 1, "{read:?} {client}");
                 assert_ne!(copies(&reads, client, nodes, "*", false), 0, "{read:?} {client}");
+                assert_ne!(copies(&reads, 8, nodes, "*", false), 0, "{read:?} {client}");
                 let owner =
                     nodes.iter().find(|it| Share::of(**it, nodes).unwrap().contains(b"foo"));
                 assert_eq!(copies(&reads, client, &[*owner.unwrap()], "{foo}*", true), 1);
@@ -199,6 +203,14 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn hash_tag_is_listed_by_its_node_in_a_map_with_a_removed_node() {
+        let mut reads = MapReads::default();
+        let map = SlotMap { is_majority: true, read_us: 0, nodes: vec![0, 1, 2, 3] };
+        reads.note(Some(reader(1)), map);
+        assert_eq!(copies(&reads, 1, &[2], "{foo}*", true), 1);
     }
 
     #[test]
@@ -224,7 +236,7 @@ mod tests {
             }
             .decide(&reads)
         };
-        assert_eq!(decide(reader(1), 10..8000, 23), Contribution::Precaution);
+        assert_eq!(decide(reader(1), 10..8000, 23), Contribution::Precaution(None));
         assert_eq!(
             [decide(reader(1), 6000..9000, 0), decide(reader(1), 0..0, 25), decide(other, 0..0, 0)],
             [Contribution::Nothing; 3]

@@ -46,6 +46,8 @@ pub(super) struct SlotUsage {
     /// A basis of the slots under XOR, by the highest bit. Bit 14 is set in each slot, so that only differences count.
     basis: [usize; 15],
     foreign: SlotSet,
+    /// This node's slots since the last foreign one.
+    routed: SlotSet,
     /// The foreign slots since the last decision.
     recent: SlotSet,
     redirections: u32,
@@ -95,9 +97,11 @@ pub(super) enum Detour {
 }
 
 impl SlotUsage {
-    /// The smallest range that contains all used slots. Empty if there are none.
+    /// Spans the latest slots if many in a row were this node's, and is otherwise empty. A few slots prove nothing about
+    /// the client's map, because a client can follow `MOVED` without reloading it.
     pub(super) fn span<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> Range<usize> {
-        if self.map == current_map(cx) { self.all.span.clone() } else { 0..0 }
+        let is_evident = self.map == current_map(cx) && self.routed.count() >= SLOTS_MIN;
+        if is_evident { self.routed.span.clone() } else { 0..0 }
     }
 
     /// Notes a command. `client` is set if a redirection may begin with this command.
@@ -124,8 +128,10 @@ impl SlotUsage {
         self.all.insert(slot);
         self.extend_basis(slot);
         if self.own.contains(&slot) {
+            self.routed.insert(slot);
             return None;
         }
+        self.routed = SlotSet::default();
         self.foreign.insert(slot);
         self.recent.insert(slot);
         self.last.take_if(|it| {

@@ -75,6 +75,10 @@ pub(super) fn configure(
         b"ON" if new.mode != Mode::Broadcast && !new.prefixes.as_ref().is_empty() => {
             return Err("ERR PREFIX option requires BCAST mode to be enabled");
         }
+        // The client may read on connections that do not track, so no read could be refused.
+        b"ON" if new.mode == Mode::Broadcast && new.redirect != 0 => {
+            return Err("ERR cannot redirect invalidations: use BCAST in RESP3 without REDIRECT");
+        }
         b"ON" => Some(Box::new(new)),
         _ => return Err(SYNTAX),
     };

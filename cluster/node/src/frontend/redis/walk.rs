@@ -174,13 +174,15 @@ impl Walk {
         answer: Result<&[u8], &Failure<'_>>,
         reply: &mut Reply<'_>,
     ) -> bool {
-        let contribution = answer.ok().and_then(|body| serde_json::from_slice(body).ok());
+        let contribution = match answer.ok().and_then(|body| serde_json::from_slice(body).ok()) {
+            Some(Contribution::Precaution(counted)) if self.verb == Verb::Dbsize => {
+                Some(counted.map_or(Contribution::Nothing, Contribution::Slots))
+            }
+            other => other,
+        };
         match (std::mem::replace(&mut self.division, Division::Settled), contribution) {
             (Division::Unknown, Some(Contribution::All)) => {}
             (Division::Unknown, Some(Contribution::Nothing)) => return self.finish(None, reply),
-            (Division::Unknown, Some(Contribution::Precaution)) if self.verb == Verb::Dbsize => {
-                return self.finish(None, reply);
-            }
             (Division::Unknown, Some(Contribution::Slots(share))) => {
                 self.restrict(share);
                 self.division = Division::Provisional;

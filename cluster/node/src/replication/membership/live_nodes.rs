@@ -72,6 +72,10 @@ impl LiveNodes {
             return json!(self.checksum());
         };
         cx.network.map_readers.lock().merge(reads);
+        // Until this node learns of the new format version, it lists only its own slots, and so must not confirm.
+        if cx.schema.level() < MAP_EXCHANGE_LEVEL {
+            return serde_json::Value::Null;
+        }
         json!(self.known_maps(cx, client))
     }
 

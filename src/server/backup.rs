@@ -6,7 +6,6 @@ mod collection;
 pub(crate) mod files;
 pub(crate) mod journal;
 pub(crate) mod leases;
-mod linked;
 pub(crate) mod load;
 pub(crate) mod outdated;
 pub(crate) mod readers;

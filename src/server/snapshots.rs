@@ -2,7 +2,9 @@
 //!
 //! Invariant: each part has the drive table, so a part alone never opens as if it were complete.
 
-use std::collections::BTreeSet;
+pub(crate) mod linked;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -16,6 +18,7 @@ use crate::node::drive_table::DriveTable;
 use crate::node::requests::{Reply, on_a_thread, request_files};
 use crate::node::{FilesStep, Node};
 use crate::service_error::ServiceError;
+use crate::snapshots::linked::{SnapshotPaths, remove_tree};
 use crate::stalls::unless_stalled;
 
 pub(crate) async fn create(
@@ -27,9 +30,11 @@ pub(crate) async fn create(
     node.require_all_drives()?;
     let parts = node.drives().iter().map(|drive| drive.dir().join(SNAPSHOT_DIR).join(name));
     let parts: Vec<PathBuf> = parts.collect();
-    let created = parts.clone();
+    let (created, paths) = (parts.clone(), paths_of(node, &parts[0]));
     on_a_thread(move || {
-        if created.iter().any(|part| part.exists()) {
+        if created.iter().any(|part| part.exists())
+            || paths.iter().any(SnapshotPaths::is_among_tables)
+        {
             return Err(ServiceError::SnapshotExists);
         }
         Ok(std::fs::create_dir_all(&created[0])?)
@@ -46,12 +51,24 @@ pub(crate) async fn create(
 
 pub(crate) async fn list(node: &Node) -> Reply {
     let (dirs, shard_count) = (dirs_of(node), node.health().len());
+    let tables = Vec::from_iter(working_shards(node).map(|it| linked::table_dir(node, it)));
     on_a_thread(move || {
         let (mut snapshots, mut incomplete) = (Vec::new(), Vec::new());
         for parts in parts_in(&dirs)? {
             let row = row_of(&parts)?;
             incomplete.extend(lacks_shards(&parts, shard_count).then(|| row.name.clone()));
             snapshots.push(row);
+        }
+        // These remain if the directory of a snapshot was deleted or moved by hand.
+        let mut remains: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
+        for (name, path) in tables.iter().flat_map(|it| linked::list(it)) {
+            if !name.starts_with(BACKUP_PREFIX) && snapshots.iter().all(|it| it.name != name) {
+                remains.entry(name).or_default().push(path);
+            }
+        }
+        for (name, paths) in remains {
+            incomplete.push(name.clone());
+            snapshots.push(SnapshotRow { name, ..row_of(&paths)? });
         }
         let mut reply = json!(SnapshotReply { snapshots });
         if !incomplete.is_empty() {
@@ -77,24 +94,34 @@ pub(crate) fn dirs_of(node: &Node) -> Vec<PathBuf> {
 
 /// Deletes the parts of the snapshot that has the directory `dir` on the primary drive. Returns whether there were any.
 pub(crate) async fn remove(node: &Node, dir: &Path) -> Result<bool, ServiceError> {
-    let mut parts = node.on_each_drive(dir);
+    let (mut parts, mut paths) = (node.on_each_drive(dir), paths_of(node, dir));
     on_a_thread(move || {
         parts.retain(|part| part.is_dir());
-        parts.iter().rev().try_for_each(|part| remove_tree(part))?;
-        Ok(!parts.is_empty())
+        paths.retain(SnapshotPaths::is_among_tables);
+        let removed = paths.iter().try_for_each(SnapshotPaths::remove);
+        parts.iter().rev().try_for_each(|part| remove_tree(part)).and(removed)?;
+        Ok(!parts.is_empty() || !paths.is_empty())
     })
     .await
 }
 
-/// Deletes a directory with its content, if it exists.
-pub(crate) fn remove_tree(dir: &Path) -> io::Result<()> {
-    match std::fs::remove_dir_all(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+/// For the shards of the working drives.
+fn paths_of(node: &Node, dir: &Path) -> Vec<SnapshotPaths> {
+    working_shards(node).map(|shard| SnapshotPaths::new(node, dir, shard)).collect()
+}
+
+fn working_shards(node: &Node) -> impl Iterator<Item = usize> {
+    let working = node.writable_dirs();
+    (0..node.health().len()).filter(move |it| working.contains(&node.drive_of(*it).dir()))
 }
 
 async fn fill(node: &Node, disk: &RingDisk, parts: &[PathBuf]) -> Result<(), ServiceError> {
+    let (created, paths) = (parts.to_vec(), paths_of(node, &parts[0]));
+    on_a_thread(move || {
+        created.iter().try_for_each(std::fs::create_dir_all)?;
+        Ok(paths.iter().try_for_each(SnapshotPaths::prepare)?)
+    })
+    .await?;
     let _no_change_meanwhile = node.changing.lock().await;
     request_files(node, FilesStep::Make, &parts[0]).await?;
     for part in parts {
@@ -152,7 +179,8 @@ fn size_of_tree(root: &Path) -> io::Result<u64> {
         for entry in std::fs::read_dir(&dir)? {
             let entry = entry?;
             let metadata = entry.metadata()?;
-            if metadata.is_dir() {
+            // A shard may be a link.
+            if metadata.is_dir() || (dir == root && entry.path().is_dir()) {
                 dirs.push(entry.path());
             } else {
                 bytes += metadata.len();

@@ -23,11 +23,11 @@ use annulus_engine::shard::Shard;
 use annulus_node::commands::JOURNAL_DIR;
 
 use crate::backup::collection::may_be_partial;
-use crate::backup::linked;
 use crate::backup::schedule::{THREAD_NAME, key};
 use crate::backup::suspended::{self, directory, file_name, is_standalone, read, series_in};
 use crate::layout::BACKUP_PREFIX;
 use crate::node::Node;
+use crate::snapshots::linked;
 
 /// The least time for storing the last writes, even after a slow drain.
 const STORE_TIMEOUT_MIN: Duration = Duration::from_millis(300);

@@ -19,10 +19,11 @@ use serde_json::json;
 use crate::backup::journal;
 use crate::backup::outdated;
 use crate::backup::readers;
-use crate::backup::snapshots::{directory_of, list_snapshot, remove, renew};
+use crate::backup::snapshots::{directory_of, list_snapshot, renew};
 use crate::node::requests::{Reply, on_a_thread, request_files};
 use crate::node::{FilesStep, Node};
 use crate::service_error::ServiceError;
+use crate::snapshots::remove;
 use crate::stalls::unless_stalled;
 use annulus_admin::Source as _;
 
@@ -33,7 +34,7 @@ pub(crate) async fn release(node: &Node, name: &str, dir: PathBuf) -> Result<(),
     }
     journal::stop(node, name).await?;
     request_files(node, FilesStep::Abandon, &dir).await?;
-    remove(node, &dir).await
+    remove(node, &dir).await.map(drop)
 }
 
 pub(crate) async fn begin_backup(node: &Node, of: &BackupBegin) -> Reply {

@@ -21,15 +21,16 @@ use futures_util::future::{join, join_all};
 use serde_json::json;
 
 use crate::backup::collection::{Collection, may_be_partial};
-use crate::backup::linked::SnapshotPaths;
 use crate::backup::outdated;
-use crate::backup::snapshots::{directory_of, remove, renew};
+use crate::backup::snapshots::{directory_of, renew};
 use crate::node::drives::Drive;
 use crate::node::requests::{
     EndedJournals, RecorderRequest, Reply, on_a_thread, on_all_recorders, on_shards,
 };
 use crate::node::{FilesStep, Node, ShardRequest};
 use crate::service_error::ServiceError;
+use crate::snapshots::linked::SnapshotPaths;
+use crate::snapshots::remove;
 use crate::stalls::unless_stalled;
 
 impl RecorderRequest {

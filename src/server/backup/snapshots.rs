@@ -9,7 +9,6 @@ use annulus_engine::disk::Disk as _;
 use annulus_engine::driver::RingDisk;
 use annulus_node::commands::{BackupFile, check_snapshot_name, is_file_of_backup};
 
-use crate::backup::linked::SnapshotPaths;
 use crate::layout::{BACKUP_PREFIX, SNAPSHOT_DIR};
 use crate::node::Node;
 use crate::node::requests::on_a_thread;
@@ -28,15 +27,6 @@ pub(crate) fn directory_of(node: &Node, id: u32, name: &str) -> Result<PathBuf, 
     }
     check_snapshot_name(name).map_err(ServiceError::InvalidSnapshotName)?;
     Ok(node.config().data_dir.join(SNAPSHOT_DIR).join(format!("{BACKUP_PREFIX}{name}")))
-}
-
-/// Deletes the directory of a backup on all working drives.
-pub(super) async fn remove(node: &Node, dir: &Path) -> Result<(), ServiceError> {
-    let working = node.writable_dirs();
-    let shards = (0..node.health().len()).filter(|it| working.contains(&node.drive_of(*it).dir()));
-    let paths = Vec::from_iter(shards.map(|shard| SnapshotPaths::new(node, dir, shard)));
-    let removed = on_a_thread(move || Ok(paths.iter().try_for_each(SnapshotPaths::remove)?)).await;
-    crate::snapshots::remove(node, dir).await.and(removed)
 }
 
 /// The files of one shard's snapshot in a backup's directory.

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::layout::{BACKUP_PREFIX, SNAPSHOT_DIR, dir_name};
 use crate::node::Node;
-use crate::snapshots::remove_tree;
+use crate::snapshots::linked::remove_tree;
 
 const CARRIED_DIR: &str = "suspended";
 

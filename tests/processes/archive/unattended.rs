@@ -99,7 +99,7 @@ fn moved_shard_keeps_its_journal() {
 
 #[test]
 #[ignore = "slow"]
-fn directories_that_are_linked_to_another_file_system_are_backed_up() {
+fn directories_that_are_linked_to_another_file_system_have_backups_and_snapshots() {
     let dir = scratch();
     let [target, other, data] = ["target", "other", "a"].map(|it| dir.path().join(it));
     let _volume = Volume::mount(&other);
@@ -113,6 +113,19 @@ fn directories_that_are_linked_to_another_file_system_are_backed_up() {
     keys.iter().for_each(|key| _ = node.namespace().put(key.as_bytes(), b"v").unwrap());
     let _ = node.cli(&["backup", text(&target)]).expect_code(0);
     assert_eq!(restored(&node, &target, "latest", "copy"), keys);
+
+    for name in ["kept", "orphan"] {
+        let _ = node.cli(&["snapshot", "create", name]).expect_code(0);
+    }
+    fs::remove_dir_all(data.join("snapshots/orphan")).unwrap();
+    let node = node.kill_nine().start();
+    let export = |node: &Server| crate::drives::export(node, &[]);
+    assert_eq!(export(&setup(&data, "snapshots/kept").start()), export(&node));
+    let warning = node.cli(&["snapshot", "list"]).expect_code(0).stderr;
+    assert!(warning.contains("`orphan` is incomplete") && !warning.contains("kept"), "{warning}");
+    for name in ["kept", "orphan"] {
+        let _ = node.cli(&["snapshot", "delete", name]).expect_code(0);
+    }
     for tables in ["table", "shard/table"] {
         assert!(fs::read_dir(other.join(tables)).unwrap().all(|it| !it.unwrap().path().is_dir()));
     }

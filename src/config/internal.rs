@@ -1,5 +1,7 @@
 //! What the server and the command line share. It is not offered to programs, and may change in any release.
 
+pub mod log_owner;
+
 /// The file that lists the drives of a node, in each of its data directories.
 pub const DRIVE_TABLE_NAME: &str = "DRIVES";
 

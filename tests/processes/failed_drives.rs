@@ -163,3 +163,30 @@ fn accepting_a_loss_keeps_a_drive_that_has_returned() {
     let _b = volume.mount_again(&root.join("b"));
     assert_complete(&setup.accepting_loss().start(), &others[0]);
 }
+
+#[test]
+fn commit_log_of_another_node_is_refused() {
+    let dir = scratch();
+    let root = dir.path();
+    let (_, first, others) = cluster(root);
+    let setups = others.map(|it| it.terminate().0.restarted());
+    let swap = || {
+        for (from, to) in [
+            ("2/shard-000/log", "log"),
+            ("3/shard-000/log", "2/shard-000/log"),
+            ("log", "3/shard-000/log"),
+        ] {
+            fs::rename(root.join(from), root.join(to)).unwrap();
+        }
+    };
+    swap();
+    for setup in &setups {
+        let stderr = setup.clone().accepting_loss().refusal().stderr;
+        assert!(stderr.contains("commit log belongs to another node"), "{stderr}");
+    }
+    let inspected = annulus([Path::new("inspect"), setups[0].data_dir()]).expect_code(1);
+    assert!(inspected.text().contains("commit log belongs to another node"));
+    swap();
+    let others = setups.map(|it| it.start());
+    assert_complete(&others[0], &first);
+}

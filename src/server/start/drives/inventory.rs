@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use annulus_backup::mounts::{Mount, mount_of, resolved};
 use annulus_config::SHARDS_MAX;
 use annulus_config::boots::Boots;
+use annulus_config::internal::log_owner;
 use annulus_engine::identity::{self, Identity};
 use annulus_engine::recover::LOG_DIR;
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
@@ -166,7 +167,9 @@ impl<'a> Inventory<'a> {
                 (shard.identity.shard, self.lineage_of(shard).with_found(shard.directory));
             let path = self.dirs[shard.location].join(dir_name(number as usize));
             let is_empty = match path.join(LOG_DIR).read_dir() {
-                Ok(mut entries) => entries.next().is_none(),
+                Ok(entries) => entries
+                    .flatten()
+                    .all(|it| log_owner::is_marker(&it.file_name().to_string_lossy())),
                 Err(error) => error.kind() == io::ErrorKind::NotFound,
             };
             if is_empty && (boots.has_opened(number) || lineage.current.boot_epoch > 0) {
@@ -241,6 +244,12 @@ impl<'a> Inventory<'a> {
         }
         Ok(())
     }
+}
+
+/// Refuses a shard with the commit log of another one. Later steps report an unreadable identity.
+pub(super) fn check_log_owners(dir: &Path) -> Result<(), NodeError> {
+    let check = |it: &Identity| log_owner::check(&dir.join(dir_name(it.shard as usize)), it);
+    Ok(identities_in(dir).unwrap_or_default().iter().try_for_each(check)?)
 }
 
 fn check_overlap(dirs: &[PathBuf]) -> Result<(), NodeError> {

@@ -78,10 +78,11 @@ async fn back_up(
     catalog.was_owned.set(options.was_owned);
     let session = &connector.session;
     session.waiting_for(&target.to_string(), marker::claim(target, &cluster, &catalog)).await?;
-    let lock =
-        session.waiting_for("the target's lock, which another backup has left", Lock::take(target));
+    let lock = session
+        .waiting_for("the target's lock, which another backup has left", Lock::try_take(target));
     let lock =
         session.unless_stopped(lock).await.inspect_err(|_| session.was_locked_out.set(true))?;
+    let lock = lock.inspect_err(|_| session.was_target_busy.set(true))?;
     let summary = lock.hold(async {
         // The target may have been transferred while this process waited for the lock.
         marker::claim(target, &cluster, &catalog).await?;

@@ -33,6 +33,17 @@ impl Holder {
     }
 }
 
+/// A running process has the lock.
+pub(super) struct Busy {
+    host: String,
+}
+
+impl From<Busy> for BackupError {
+    fn from(Busy { host }: Busy) -> BackupError {
+        BackupError::Failed(format!("another backup to this target is in progress on {host}"))
+    }
+}
+
 /// The lock of a target, which this process has.
 pub(super) struct Lock<'a> {
     target: &'a Target,
@@ -42,13 +53,20 @@ pub(super) struct Lock<'a> {
 impl Lock<'_> {
     /// Waits until nobody else writes to the target.
     pub(super) async fn take(target: &Target) -> Result<Lock<'_>> {
+        Ok(Lock::try_take(target).await??)
+    }
+
+    /// The same, but distinguishes a running holder from a fault.
+    pub(super) async fn try_take(target: &Target) -> Result<std::result::Result<Lock<'_>, Busy>> {
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let number = super::random_number()?;
         let own = Holder { host: host.trim().to_owned(), number, beat: 0 };
         while !target.put_new(PATH, own.bytes()).await? {
-            wait_for_end(target).await?;
+            if let Some(busy) = wait_for_end(target).await? {
+                return Ok(Err(busy));
+            }
         }
-        Ok(Lock { target, own })
+        Ok(Ok(Lock { target, own }))
     }
 
     /// Distinguishes this lock from all others.
@@ -106,9 +124,9 @@ pub(super) async fn is_valid(target: &Target) -> Result<bool> {
     Ok(target.get(PATH).await?.is_none_or(|bytes| serde_json::from_slice::<Holder>(&bytes).is_ok()))
 }
 
-/// Returns when the lock is gone or was removed because its owner is.
-async fn wait_for_end(target: &Target) -> Result<()> {
-    let Some(first) = target.get(PATH).await? else { return Ok(()) };
+/// Returns `None` when the lock is gone or was removed because its owner is.
+async fn wait_for_end(target: &Target) -> Result<Option<Busy>> {
+    let Some(first) = target.get(PATH).await? else { return Ok(None) };
     if serde_json::from_slice::<Holder>(&first).is_err() {
         return Err(BackupError::Usage(format!(
             "cannot lock {target}: its file {PATH} is damaged or belongs to another program; remove the file, or choose \
@@ -120,17 +138,16 @@ async fn wait_for_end(target: &Target) -> Result<()> {
         tokio::time::sleep(BEAT / 2).await;
         waited += BEAT / 2;
         match target.get(PATH).await? {
-            None => return Ok(()),
+            None => return Ok(None),
             Some(found) if found == first => {}
             Some(found) => {
                 let host =
                     serde_json::from_slice::<Holder>(&found).map_or(String::new(), |it| it.host);
-                let what = format!("another backup to this target is in progress on {host}");
-                return Err(BackupError::Failed(what));
+                return Ok(Some(Busy { host }));
             }
         }
     }
-    target.delete(PATH).await
+    target.delete(PATH).await.map(|()| None)
 }
 
 #[cfg(test)]

@@ -113,6 +113,12 @@ impl Plan {
             return Ok(recheck(self.every));
         }
         let created = create(&self.connector, &self.target, &options, &ProgressBar::hidden()).await;
+        // An operator is making the backup, or the node that stood in for this one. Its age reveals one that never ends.
+        if self.connector.session.was_target_busy.take() && self.own.is_some() {
+            self.connector.session.notice("waiting for another backup that is in progress");
+            report(Event::Deferred);
+            return Ok(self.every.min(REFUSED_PAUSE));
+        }
         let summary = created.map_err(|error| match recent {
             Some((newest, _)) => error.with_advice(&format!(
                 "the backup {} is complete for all namespaces except `{}`",

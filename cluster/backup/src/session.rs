@@ -47,6 +47,8 @@ pub struct Session {
     notices: RefCell<BTreeMap<String, Instant>>,
     /// Whether the last backup has failed to take the target's lock.
     pub(super) was_locked_out: Cell<bool>,
+    /// Whether it has instead found another backup running.
+    pub(super) was_target_busy: Cell<bool>,
 }
 
 type ShowNotice = Box<dyn Fn(&str)>;

@@ -141,3 +141,29 @@ fn backup_reports_why_it_retries() {
     let printed = node.cli(&["backup", text(&target)]).expect_code(4).stderr;
     assert!(printed.contains("after attempt 1 of 10: node 1"), "{printed}");
 }
+
+#[test]
+#[ignore = "slow"]
+fn running_backup_of_another_node_is_no_failure() {
+    let dir = scratch();
+    let [target, next] = ["target", "next"].map(|it| dir.path().join(it));
+    let node = setup(dir.path(), "a").start();
+    let _ = node.cli(&["backup", text(&target)]).expect_code(0);
+    let mut beats = 0..;
+    let mut renew_lock = || {
+        let lock = serde_json::json!({ "host": "other", "number": 1, "beat": beats.next() });
+        fs::write(&next, lock.to_string())
+            .and_then(|()| fs::rename(&next, target.join("LOCK")))
+            .unwrap();
+    };
+    renew_lock();
+    let node = node.terminate().0.with("backup", text(&target)).with("backup-every", "1s").start();
+    schedule::release_slot();
+    eventually("the node meets the lock", LONG, || {
+        renew_lock();
+        node.stderr().contains("is in progress")
+    });
+    fs::remove_file(target.join("LOCK")).unwrap();
+    node.await_log("a backup was made");
+    assert!(!node.stderr().contains("backup failed"), "{}", node.stderr());
+}

@@ -33,6 +33,18 @@ fn cluster(root: &Path) -> (Setup, Server, [Server; 2]) {
     (setup, node, others)
 }
 
+/// Creates the drives `a` and `b` as links. A link without its target counts as a volume that is not mounted.
+fn link_drives(root: &Path) {
+    for name in ["a", "b"] {
+        fs::create_dir(root.join(format!("{name}.on"))).unwrap();
+        std::os::unix::fs::symlink(format!("{name}.on"), root.join(name)).unwrap();
+    }
+}
+
+fn rename(root: &Path, from: &str, to: &str) {
+    fs::rename(root.join(from), root.join(to)).unwrap();
+}
+
 fn await_health(node: &Server) {
     eventually("the cluster is healthy", TIMEOUT, || {
         node.cli(&["status", "--wait", "--check"]).code == 0
@@ -176,7 +188,7 @@ fn commit_log_of_another_node_is_refused() {
             ("3/shard-000/log", "2/shard-000/log"),
             ("log", "3/shard-000/log"),
         ] {
-            fs::rename(root.join(from), root.join(to)).unwrap();
+            rename(root, from, to);
         }
     };
     swap();
@@ -189,4 +201,76 @@ fn commit_log_of_another_node_is_refused() {
     swap();
     let others = setups.map(|it| it.start());
     assert_complete(&others[0], &first);
+}
+
+#[test]
+#[ignore = "slow"]
+fn drive_that_was_given_up_blocks_no_start() {
+    let dir = scratch();
+    let root = dir.path();
+    let (setup, node, others) = cluster(root);
+    let _ = node.cli(&["config", "set", "replace-after", "1s"]).expect_code(0);
+    rename(root, "b", "gone");
+    await_status(&others[0], "no longer uses its drive");
+    assert_complete(&node, &others[0]);
+    drop(node);
+    drop(setup.start());
+
+    fs::remove_dir_all(root.join("b")).unwrap();
+    rename(root, "gone", "b");
+    setup.start().await_log("its shards are outdated");
+    for file in ["shard-001/LIFE", "DRIVES", "shard-001/IDENTITY"] {
+        fs::write(root.join("b").join(file), "damaged").unwrap();
+        setup.start().await_log("its metadata is damaged");
+    }
+    fs::remove_file(root.join("b/shard-001/IDENTITY")).unwrap();
+    let node = setup.start();
+    node.await_log("has no valid identity");
+    assert_complete(&node, &others[0]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn replaced_drive_stays_outdated_after_starts_with_it_alone() {
+    let dir = scratch();
+    let root = dir.path();
+    link_drives(root);
+    let (setup, node, others) = cluster(root);
+    drop(node);
+    rename(root, "b.on", "b.off");
+    let node = setup.clone().with("replace-after", "1s").start();
+    await_status(&node, "no longer uses its drive");
+    fill(&node, 30);
+    assert_complete(&node, &others[0]);
+    drop(node);
+    let others = others.map(Server::kill_nine);
+
+    // No node can object, so the old drive's table overtakes the valid one.
+    rename(root, "b.off", "b.on");
+    rename(root, "a.on", "a.off");
+    (0..2).for_each(|_| drop(setup.start()));
+    rename(root, "a.off", "a.on");
+    let node = setup.start();
+    node.await_log("its shards are outdated");
+    let others = others.map(|it| it.restarted().start());
+    assert_complete(&node, &others[0]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn removed_node_with_a_failed_disk_exits_successfully() {
+    let dir = scratch();
+    let volume = Volume::mount(&dir.path().join("4"));
+    let (_, first, _others) = cluster(dir.path());
+    let setup =
+        Setup::new(dir.path().join("4")).with("segment-size", "4MiB").with("disk-reserve", "4MiB");
+    let mut broken = setup.with("join", &first.client.to_string()).start();
+    await_health(&first);
+    volume.fail();
+    broken.await_log("the disk has failed");
+    let _ = first.cli(&["config", "set", "replace-after", "1s"]).expect_code(0);
+    assert!(broken.wait(TIMEOUT).is_some_and(|it| it.success()), "{}", broken.stderr());
+    broken.await_log("was removed from its cluster");
+    await_health(&first);
+    assert_eq!(export(&first, &[]).len(), 20);
 }

@@ -21,7 +21,7 @@ pub(crate) struct DriveTable {
     pub(crate) generation: u64,
     /// By shard number.
     pub(crate) shards: Vec<ShardEntry>,
-    /// The listed drives that the last start could not use.
+    /// The listed drives that a start could not use, and that have had no shard since.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) skipped: Vec<DriveLocation>,
 }

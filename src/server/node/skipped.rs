@@ -36,6 +36,8 @@ pub(crate) struct SkippedDrive {
 pub(crate) enum SkipReason {
     #[error(transparent)]
     Failed(io::Error),
+    #[error("its metadata is damaged: {0}")]
+    Damaged(String),
     #[error("a test write does not complete")]
     Stalled,
     #[error("its volume is not mounted")]

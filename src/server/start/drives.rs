@@ -181,7 +181,10 @@ pub(super) fn place_shards(
         None => ShardEntry::new(&dirs[*index], Lineage::new(identity.created.0)),
     });
     let mut table = found.table.with_shards(entries.collect());
-    table.skipped = node.skipped.drives.iter().filter_map(|it| it.place.clone()).collect();
+    // The outdated shards of a skipped drive may reappear for as long as its directory is listed and unused.
+    let unused = || dirs.iter().filter(|dir| drives.iter().all(|it| it.dir() != *dir));
+    table.skipped.retain(|place| unused().any(|dir| place.is_at(dir)));
+    table.skipped.extend(node.skipped.drives.iter().filter_map(|it| it.place.clone()));
     if node.config().accept_loss || identity.is_standalone {
         table.shards.iter_mut().for_each(|it| it.lineage = it.lineage.without_original());
     }

@@ -315,5 +315,5 @@ fn read_identity(file: &Path) -> io::Result<Identity> {
 }
 
 fn about(file: impl std::fmt::Display, error: &io::Error) -> io::Error {
-    io::Error::other(format!("{file}: {error}"))
+    io::Error::new(error.kind(), format!("{file}: {error}"))
 }

@@ -14,6 +14,7 @@ use annulus_config::Config;
 use annulus_engine::identity;
 use annulus_node::internal::{BREAKDOWN_LEVEL, Provenance};
 
+use crate::error::NodeError;
 use crate::node::disk_state::{DiskState, is_disk_error};
 use crate::node::drive_table::{DriveLocation, DriveTable};
 use crate::node::exclusion;
@@ -22,7 +23,7 @@ use crate::pause::pause;
 use crate::restart;
 use crate::start::drives::copies;
 use crate::start::drives::inventory::{DriveContent, FoundShard};
-use crate::start::{directory, first_start};
+use crate::start::{directory, first_start, survey};
 
 /// Waits are counted in steps, so that a pause of the process is not blamed on a drive.
 const STEP: Duration = Duration::from_secs(1);
@@ -59,7 +60,8 @@ pub(super) fn run(dirs: &[PathBuf], config: &Config) -> Vec<SkippedDrive> {
             Err(reason) => Some(reason),
             Ok(_) if restart::has_given_up(dir) => Some(SkipReason::GivenUp),
             Ok(shards) if shards.is_empty() => {
-                is_unmounted(dir, &table).then_some(SkipReason::NotMounted)
+                let remains = || remains_on(dir).filter(|_| table.has_skipped(dir));
+                is_unmounted(dir, &table).then_some(SkipReason::NotMounted).or_else(remains)
             }
             Ok(shards) => (table.has_skipped(dir) && shards.iter().all(is_outdated))
                 .then_some(SkipReason::Outdated),
@@ -128,11 +130,23 @@ fn examine(dir: &Path) -> Result<DriveContent, SkipReason> {
         Err(error) if is_disk_error(&error) && error.kind() != io::ErrorKind::NotFound => {
             Err(SkipReason::Failed(error))
         }
-        _ => match DriveContent::read(0, dir) {
-            Err(_) if restart::has_given_up(dir) => Err(SkipReason::GivenUp),
-            read => Ok(read.unwrap_or_default()),
+        _ => match survey::read_boot_epoch(dir).and_then(|_| DriveContent::read(0, dir)) {
+            Ok(content) => Ok(content),
+            Err(NodeError::Drive { source, .. } | NodeError::File { source, .. })
+                if source.kind() == io::ErrorKind::PermissionDenied || !dir.is_dir() =>
+            {
+                Ok(DriveContent::default())
+            }
+            Err(NodeError::Drive { source, .. }) => Err(SkipReason::Damaged(source.to_string())),
+            Err(error) => Err(SkipReason::Damaged(error.to_string())),
         },
     }
+}
+
+/// Why a drive that was skipped before, and has no valid shard, cannot count as a new one.
+fn remains_on(dir: &Path) -> Option<SkipReason> {
+    let shard = directory::shards(dir).ok()?.into_iter().find(|it| it.is_dir())?;
+    Some(SkipReason::Damaged(format!("{} has no valid identity", shard.display())))
 }
 
 fn newest_table(contents: &[Result<DriveContent, SkipReason>]) -> Option<DriveTable> {

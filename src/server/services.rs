@@ -23,6 +23,7 @@ use annulus_node::commands::{
     HotReply, HotReport, NodeDetails, NsOutcome, Placement, RepairReply, StatusReply,
     apply_to_namespaces, export_users,
 };
+use annulus_node::health::Outage;
 use annulus_node::metadata::authority::Authority;
 use annulus_node::metadata::member_commands::{ConfiguredLocation, Planned};
 use annulus_node::metadata::namespaces::{Refusal, Schema};
@@ -316,7 +317,9 @@ impl Services {
         if matches!(
             command,
             AdminCommand::BackupJournal(_) | AdminCommand::Base(Command::BackupBegin(_))
-        ) && let Some(outage) = outage_faults(&self.node, &self.node.schema()).outage()
+        ) && let Some(outage) = outage_faults(&self.node, &self.node.schema())
+            .outage()
+            .or(self.node.lacks_only_replicas().then_some(Outage::MissingDrive))
         {
             return Err(ServiceError::Outage(outage));
         }

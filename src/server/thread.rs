@@ -160,8 +160,9 @@ pub(crate) async fn run(
     }
     let opened = shard.stats().counters;
     let has_lost_writes = opened.log_losses > 0;
-    let replaced_at =
-        Some(shard.identity().created).filter(|it| options.alone && *it > node_identity.created);
+    let replaced_at = Some(shard.identity().created).filter(|it| {
+        options.alone && *it > node_identity.created && !node.lacks_only_replica(index)
+    });
     let start =
         crate::node::downtime::Start { floor: shard.floor(), wall, has_lost_writes, replaced_at };
     node.admission.downtime.record(index, &dir, start, &node.schema());

@@ -5,12 +5,15 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use annulus_net::client::{BlockingClient, ClientOptions};
+
 use crate::drives::{export, fill, on_drives};
 use crate::support::nodes::free_ports;
-use crate::support::server::{Server, Setup, annulus, eventually, scratch};
+use crate::support::server::{Server, Setup, annulus, create_namespace, eventually, scratch};
 use crate::support::volume::Volume;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+const MISSING: &str = "started without one of its drives";
 
 /// Three nodes with some keys. The first has the drives `a` and `b`, and keeps its ports.
 fn cluster(root: &Path) -> (Setup, Server, [Server; 2]) {
@@ -273,4 +276,78 @@ fn removed_node_with_a_failed_disk_exits_successfully() {
     broken.await_log("was removed from its cluster");
     await_health(&first);
     assert_eq!(export(&first, &[]).len(), 20);
+}
+
+/// Overwrites the keys of `fill` that can be read, and returns their number. No other key may look absent or take a write.
+fn overwrite_readable(node: &Server, count: usize) -> usize {
+    let mut options = ClientOptions::new([node.client.to_string()]);
+    options.timeout = Duration::from_millis(200);
+    let mut client = None;
+    eventually("the client connects", TIMEOUT, || {
+        client =
+            BlockingClient::connect(options.clone()).and_then(|it| it.namespace("default")).ok();
+        client.is_some()
+    });
+    let (impatient, keys, mut readable) = (client.unwrap(), node.namespace(), 0);
+    for key in (0..count).map(|it| it.to_string().into_bytes()) {
+        eventually("the node replies", TIMEOUT, || match impatient.get(&key) {
+            Ok(value) => {
+                assert!(value.is_some());
+                keys.put(&key, b"new").unwrap();
+                readable += 1;
+                true
+            }
+            Err(error) => {
+                error.to_string().contains(MISSING) && impatient.put(&key, b"lost").is_err()
+            }
+        });
+    }
+    readable
+}
+
+#[test]
+#[ignore = "slow"]
+fn single_node_serves_its_working_drives_and_never_gives_up_the_others() {
+    const KEYS: usize = 32;
+    let dir = scratch();
+    let (root, port) = (dir.path(), free_ports(1, 1));
+    link_drives(root);
+    let on = |names: &[&str]| {
+        on_drives(root, names).with("shards", "2").with("listen", &format!("127.0.0.1:{port}"))
+    };
+    let setup = on(&["a", "b"]).with("replace-after", "1s");
+    fill(&setup.start(), KEYS);
+    crate::support::schedule::release_slot();
+
+    rename(root, "b.on", "b.off");
+    let node = setup.start();
+    let on_a = overwrite_readable(&node, KEYS);
+    assert!((1..KEYS).contains(&on_a));
+    await_status(&node, "no other node has its keys");
+    for command in ["export --single-replica", "ns create other"] {
+        let words = Vec::from_iter(command.split(' ').chain(["--timeout=1s"]));
+        eventually(command, TIMEOUT, || node.cli(&words).stderr.contains(MISSING));
+    }
+    assert_ne!(node.cli(&["snapshot", "create", "s"]).code, 0);
+    drop(node);
+    assert!(on(&["a"]).refusal().stderr.contains("cannot find shard-001"));
+
+    // The other drive is missing at the next start, and returns while the node runs.
+    rename(root, "b.off", "b.on");
+    rename(root, "a.on", "a.off");
+    let node = setup.start();
+    assert_eq!(overwrite_readable(&node, KEYS), KEYS - on_a);
+    rename(root, "a.off", "a.on");
+    await_health(&node);
+    assert_eq!(export(&node, &[]).iter().filter(|it| it.contains("\"new\"")).count(), KEYS);
+    create_namespace(|| node.cli(&["ns", "create", "other"]));
+    drop(node);
+
+    fs::write(root.join("b/DRIVES"), "damaged").unwrap();
+    drop(setup.start());
+    drop(setup.clone().accepting_loss().start());
+    let node = setup.start();
+    await_health(&node);
+    assert_eq!(export(&node, &[]).len(), on_a);
+    fill(&node, KEYS);
 }

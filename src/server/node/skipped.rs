@@ -2,6 +2,7 @@
 //!
 //! Each of their shards has a *substitute* on a working drive: an empty successor that stores nothing, and counts as
 //! failed. `watch/failed_drives.rs` either takes the drive back, or releases the substitutes to copy their data.
+//! A single node has nothing to copy from, so its substitutes refuse requests until the drive returns.
 //!
 //! Invariant: a substitute is confirmed only after its release, or if an operator accepts the loss.
 
@@ -79,6 +80,16 @@ impl Node {
     /// The same for all drives.
     pub(crate) fn substitutes(&self) -> Vec<u32> {
         self.skipped.drives.iter().flat_map(|it| self.substitutes_for(it)).collect()
+    }
+
+    /// Whether this shard stands in for one whose keys no other node has.
+    pub(crate) fn lacks_only_replica(&self, shard: u32) -> bool {
+        !self.has_other_members() && self.admission.replacement.is_unconfirmed(shard)
+    }
+
+    /// Whether any shard does.
+    pub(crate) fn lacks_only_replicas(&self) -> bool {
+        self.drives().iter().flat_map(|it| &it.shards).any(|it| self.lacks_only_replica(*it))
     }
 
     pub(crate) fn observe_skipped(&self, drive: &SkippedDrive) -> DriveObservation {

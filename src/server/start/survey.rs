@@ -114,6 +114,7 @@ impl Survey {
         let has_map = self.stored.as_ref().is_some_and(|(_, schema)| schema.map().is_some());
         self.evidence.stored.is_some_and(|stored| {
             has_map
+                && node.skipped.drives.is_empty()
                 && stored.history == History::Alone
                 && formation.is_named()
                 && !(formation.may_init() && stored.name == Name::Same)

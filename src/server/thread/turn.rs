@@ -16,6 +16,7 @@ use annulus_engine::model::{Instant, Timestamp};
 use annulus_engine::runtime::{Class, Runtime, named, run_as};
 use annulus_net::driver::{ConnId, Connections, Event, ListenerKind, MeshPort, Sockets};
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
+use annulus_node::health::Outage;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::upgrade::PACK_LEVEL;
 use annulus_node::metrics::ShardSnapshot;
@@ -324,7 +325,10 @@ impl Served {
     #[cold]
     fn check_replacement(&self) {
         let (replacement, server) = (&self.node.admission.replacement, &self.server);
-        if !replacement.is_pending() {
+        // On a single node, an empty shard looks complete.
+        if !replacement.is_pending()
+            || (self.node.lacks_only_replicas() && !replacement.is_loss_accepted())
+        {
             return;
         }
         let (own, was_waiting) = (server.topology().own(), replacement.awaits_nodes(&self.schema));
@@ -340,7 +344,9 @@ impl Served {
     /// Uses the shard's own schema, so that no request is served before the shard knows the cluster's users.
     #[cold]
     fn follow_outage(&mut self) {
-        self.server.set_outage(outage_faults(&self.node, &self.schema).outage());
+        let is_missing = self.node.lacks_only_replica(self.server.shard().identity().shard);
+        let outage = outage_faults(&self.node, &self.schema).outage();
+        self.server.set_outage(is_missing.then_some(Outage::MissingDrive).or(outage));
         self.refuses_clients = self.node.monitor().is_outdated(&self.schema);
         if self.refuses_clients {
             self.server.disconnect_clients(&mut SocketWires(self.sockets.connections()));

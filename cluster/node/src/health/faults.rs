@@ -72,6 +72,8 @@ pub enum Outage {
     Conflict,
     /// [`Fault::AwaitingNodes`].
     AwaitingNodes,
+    /// A single node has started without a drive. The shards of that drive refuse all requests.
+    MissingDrive,
 }
 
 impl Outage {
@@ -82,6 +84,10 @@ impl Outage {
             Outage::Conflict => {
                 "cluster conflict: this node has created a new cluster at the address of another cluster's node; \
                  `annulus status` shows the remedy, and `annulus export --single-replica` reads its keys"
+            }
+            Outage::MissingDrive => {
+                "this node has started without one of its drives, and has no other replica of those keys; repair or \
+                 mount that drive, or give up its keys by starting once with --accept-loss"
             }
             Outage::AwaitingNodes => {
                 "this node started empty and has not reached every node in `join`, so it cannot tell whether the \

@@ -245,6 +245,13 @@ impl Commands<'_> {
             // The node's services explain why no node can join.
             (MetadataChange::Recover(_), _)
             | (MetadataChange::Base(SchemaChange::Join(_)), Some(Outage::Conflict)) => Ok(()),
+            // The next start may have only the other drives, and no node could tell it of the change.
+            _ if topology.is_alone()
+                && (0..cx.server_info.welcome.shard_count)
+                    .any(|it| cx.services.is_unconfirmed(it)) =>
+            {
+                Err(AdminError::Outage(Outage::MissingDrive))
+            }
             (_, Some(outage)) if outage == Outage::Conflict || !may_end => {
                 Err(AdminError::Outage(outage))
             }

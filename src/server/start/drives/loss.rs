@@ -25,8 +25,11 @@ use crate::node::replacement;
 use crate::node::skipped::SkippedDrive;
 use crate::start::directory;
 use crate::start::drives::assignment::Volumes;
-use crate::start::drives::inventory::Inventory;
+use crate::start::drives::inventory::{FoundShard, Inventory};
 use crate::start::drives::{copies, placeholders};
+
+const ONLY_REPLICA: &str =
+    "the node then loses the keys of those shards, because it has no other replica";
 
 /// The location of each shard or its successor. `None` for a shard that a first start has not created yet.
 ///
@@ -39,6 +42,10 @@ pub(super) fn locations(
     config: &Config,
 ) -> Result<Vec<Option<usize>>, NodeError> {
     let (mut locations, missing) = (found.locations(), missing_shards(found));
+    let abandoned = abandoned_substitutes(found, skipped);
+    if !abandoned.is_empty() && !config.accept_loss && cluster_schema(found, config).is_none() {
+        return Err(refusal(found, &abandoned, ONLY_REPLICA.into()));
+    }
     if missing.is_empty() || !found.has_served() {
         return Ok(locations);
     }
@@ -49,9 +56,7 @@ pub(super) fn locations(
                 it.name
             )
         }),
-        None => Some(
-            "the node then loses the keys of those shards, because it has no other replica".into(),
-        ),
+        None => Some(ONLY_REPLICA.into()),
     };
     let mut volumes = Volumes::read(found.dirs)?;
     for shard in
@@ -66,9 +71,7 @@ pub(super) fn locations(
         if !is_replaced && !config.accept_loss {
             let consequence = unreplicated
                 .unwrap_or_else(|| "the node then copies those shards from the other nodes".into());
-            let dirs: Vec<String> = found.dirs.iter().map(|it| it.display().to_string()).collect();
-            let (shards, dirs) = (describe(found, &missing), dirs.join(","));
-            return Err(NodeError::MissingShards { shards, dirs, consequence });
+            return Err(refusal(found, &missing, consequence));
         }
     }
     // An unused directory may be the mount point of a volume that is not mounted.
@@ -97,7 +100,8 @@ pub(super) async fn replace_shards(
         return Err(NodeError::ClockBeforeShards);
     }
     let shards = describe(found, &missing);
-    if cluster_schema(found, config).is_some() {
+    let may_return = !node.skipped.drives.is_empty() && !config.accept_loss;
+    if may_return || cluster_schema(found, config).is_some() {
         tracing::warn!(
             shards,
             "shards are missing; they will be rebuilt if other nodes have their data"
@@ -148,6 +152,20 @@ fn missing_shards(found: &Inventory<'_>) -> Vec<u32> {
     (0..).zip(&found.shards).filter(|(_, it)| it.is_none()).map(|(shard, _)| shard).collect()
 }
 
+/// The substitutes whose drives are no longer listed.
+fn abandoned_substitutes(found: &Inventory<'_>, skipped: &[SkippedDrive]) -> Vec<u32> {
+    let is_abandoned = |shard: &&FoundShard| {
+        let entry = found.entry_of(shard);
+        entry.awaited_drive().is_some_and(|home| !skipped.iter().any(|it| home.is_at(&it.dir)))
+    };
+    found.shards.iter().flatten().filter(is_abandoned).map(|it| it.identity.shard).collect()
+}
+
+fn refusal(found: &Inventory<'_>, missing: &[u32], consequence: String) -> NodeError {
+    let dirs = Vec::from_iter(found.dirs.iter().map(|it| it.display().to_string())).join(",");
+    NodeError::MissingShards { shards: describe(found, missing), dirs, consequence }
+}
+
 /// The schema, if the node has other nodes to copy from.
 pub(super) fn cluster_schema(found: &Inventory<'_>, config: &Config) -> Option<Schema> {
     let (_, schema) = copies::newest_schema(&found.used_dirs())?;
@@ -182,15 +200,19 @@ fn is_new_drive(
     entry.place.mount_point != "/"
         && volumes.shards_beside(location, &used) == 0
         && !found.dirs[location].join(drive_table::FILE_NAME).exists()
-// An incomplete copy of a shard may lack its identity.
-&& directory::shards(&found.dirs[location]).unwrap_or_default().is_empty()
+        // An incomplete copy of a shard may lack its identity.
+        && directory::shards(&found.dirs[location]).unwrap_or_default().is_empty()
 }
 
 /// Such as "shard-001, shard-004 of /mnt/b".
 fn describe(found: &Inventory<'_>, shards: &[u32]) -> String {
     let mut by_dir: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for shard in shards.iter().map(|it| *it as usize) {
-        let dir = found.table.shards.get(shard).map(|it| format!(" of {}", it.place.dir));
+        let dir = found
+            .table
+            .shards
+            .get(shard)
+            .map(|it| format!(" of {}", it.awaited_drive().unwrap_or(&it.place).dir));
         by_dir.entry(dir.unwrap_or_default()).or_default().push(dir_name(shard));
     }
     let parts: Vec<String> = by_dir.iter().map(|(dir, names)| names.join(", ") + dir).collect();

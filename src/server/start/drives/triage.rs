@@ -1,6 +1,6 @@
 //! Decides which directories of `data-dir` a start skips, because their drives have failed or are not mounted.
 //!
-//! Invariant: only a node with other replicas and a working drive skips any. The start accesses a skipped drive no
+//! Invariant: only a node that has served and has a working drive skips any. The start accesses a skipped drive no
 //! further, and its shards can return until their substitutes are confirmed (`node/skipped.rs`).
 
 use std::fs::File;
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use annulus_backup::mounts::{Mount, mount_of};
 use annulus_config::Config;
+use annulus_config::boots::Boots;
 use annulus_engine::identity;
 use annulus_node::internal::{BREAKDOWN_LEVEL, Provenance};
 
@@ -39,8 +40,7 @@ pub(super) fn run(dirs: &[PathBuf], config: &Config) -> Vec<SkippedDrive> {
     }
     let states: Vec<Arc<DiskState>> = dirs.iter().map(|_| Arc::default()).collect();
     let mut contents = examine_all(dirs, &states);
-    let Some(table) = newest_table(&contents).filter(|it| is_replicated(dirs, &contents, it))
-    else {
+    let Some(table) = newest_table(&contents).filter(|it| may_serve(dirs, &contents, it)) else {
         return Vec::new();
     };
     for (dir, content) in dirs.iter().zip(&mut contents) {
@@ -169,8 +169,8 @@ fn has_replaced(new: &DriveContent, old: &DriveContent) -> bool {
         && old.shards.iter().all(|it| it.provenance(&new.table) == Provenance::Outdated)
 }
 
-/// Whether the working drives belong to a node that has served in a cluster, and may still do so.
-fn is_replicated(
+/// Whether the working drives belong to a node that has served, and may still do so.
+fn may_serve(
     dirs: &[PathBuf],
     contents: &[Result<DriveContent, SkipReason>],
     table: &DriveTable,
@@ -183,7 +183,9 @@ fn is_replicated(
         used.map(|(dir, _)| dir.as_path()).filter(|dir| !table.has_skipped(dir)).collect();
     let Some((_, schema)) = copies::newest_schema(&used) else { return false };
     schema.level() >= BREAKDOWN_LEVEL
-        && schema.map().is_some_and(|map| map.members.len() > 1)
+        && !used
+            .iter()
+            .any(|dir| Boots::load(dir).ok().flatten().is_some_and(|it| it.is_standalone))
         && !used
             .iter()
             .any(|dir| first_start::has_failed(dir) || dir.join(exclusion::FILE_NAME).exists())

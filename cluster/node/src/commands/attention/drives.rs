@@ -29,6 +29,18 @@ pub(super) fn of_failed<'a>(
                  mount an empty drive in its place and move shard directories to it",
             );
         }
+        if node
+            .membership
+            .as_ref()
+            .is_some_and(|it| it.metadata_nodes.iter().all(|set| *set == [id]))
+            && others.clone().next().is_none()
+        {
+            return Attention::new(
+                format!("node {id} cannot write to its drive {dir}"),
+                "no other node has its keys, so repair or mount the drive. If it is lost, mount an empty drive in its \
+                 place, start the node once with --accept-loss, and restore a backup",
+            );
+        }
         let outlook = match node.faults.contains(Fault::RebuildPending)
             && others.clone().all(|(_, it)| !it.faults.may_have_lost_data())
         {

@@ -40,6 +40,7 @@ impl Obstacle {
         use RequestKind::{Get, ReplicaPage, SingleReplicaScan, Write};
         match self {
             Obstacle::Outage(Outage::Conflict) | Obstacle::Removed => kind != SingleReplicaScan,
+            Obstacle::Outage(Outage::MissingDrive) => true,
             // Programs written for earlier releases use single keys after starting only a part of a bootstrap list.
             Obstacle::Outage(Outage::AwaitingNodes) => !matches!(kind, Get | Write),
             // The node that requests a replica's page has this node in its topology.
@@ -176,6 +177,7 @@ mod tests {
         let rows = [
             (Obstacle::Outage(Outage::Conflict), "xxxxx."),
             (Obstacle::Outage(Outage::AwaitingNodes), "..xxxx"),
+            (Obstacle::Outage(Outage::MissingDrive), "xxxxxx"),
             (Obstacle::Removed, "xxxxx."),
             (Obstacle::MayBeRemoved, "xxxx.."),
             (Obstacle::ClockUnknown, ".x...."),

@@ -5,8 +5,6 @@
 package annulus_test
 
 import (
-	"fmt"
-	"sync"
 	"testing"
 	"time"
 
@@ -15,23 +13,6 @@ import (
 )
 
 func TestWindow(t *testing.T) {
-	inVirtualTime(t, "keeps its throughput at twice the capacity", wire.LWW, func(t *testing.T, v *virtual) {
-		v.window, v.dataCentres = 2, v.dataCentres[:1]
-		v.respond = func(_ int, a arrival) *mockReply {
-			v.sleep(20 * ms)
-			return a.execute(0)
-		}
-		ns := v.open(false)
-		var calls sync.WaitGroup
-		for i := range 2000 {
-			calls.Go(func() { ns.Put(ctx, fmt.Sprint(i), nil) })
-			v.sleep(5 * ms)
-		}
-		calls.Wait()
-		if m := v.client.Metrics(); m.Answered < 1000 || m.Answered+m.NotStarted+m.MayBeApplied != 2000 {
-			t.Errorf("%+v", m)
-		}
-	})
 	inVirtualTime(t, "has room beside stalled calls", wire.LWW, func(t *testing.T, v *virtual) {
 		v.window, v.dataCentres = 8, v.dataCentres[:1]
 		v.features.Or(uint64(wire.FeatureShares))

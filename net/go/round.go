@@ -196,6 +196,9 @@ func (c *call) receive(f *flight) (answered bool) {
 			result = cluster.Result{Status: results[i].Status, Body: results[i].Body}
 		}
 		answered = answered || (result.Err == nil && result.Status.Answered())
+		if result.Err != nil || !(result.Status.Answered() || result.Status.Refused()) {
+			f.NoteFailure()
+		}
 		a.next = c.settle(a, f, result)
 		if a.acceptAcknowledgement(); len(a.pending) > 0 {
 			c.replace(a.request, f)

@@ -181,7 +181,7 @@ func (c *Conn) Send(a *Attempt) {
 	a.queuedAt, a.lateAt = now, now+a.Delay
 	c.checkAt(min(c.checkLate(a, now), now+tick), now)
 	a.share = c.share(a.Share)
-	if (a.share.queue.Len() == 0 && c.hasRoom(a.share, len(a.Body))) || wire.IsWatch(a.Opcode, a.Body) {
+	if (a.share.queue.isEmpty() && c.hasRoom(a.share, len(a.Body))) || wire.IsWatch(a.Opcode, a.Body) {
 		c.start(a, now)
 	} else {
 		c.shares.push(a)
@@ -314,6 +314,9 @@ func (c *Conn) receive(frame wire.Frame) error {
 		}
 		if s.attempt != nil {
 			s.attempt.repliedAt = now
+			if status.Answered() && s.id&watchBit == 0 {
+				s.share.queue.noteAnswer(now-s.sentAt, s.share.count)
+			}
 		}
 		c.release(s, Result{Status: status, Body: frame.Body})
 		c.admit(now)

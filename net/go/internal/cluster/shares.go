@@ -1,9 +1,8 @@
-// The division of a connection's window, and the attempts that wait for room (rules 59 and 60). All is guarded by Conn.mu.
+// The division of a connection's window, and the attempts that wait for room (rule 59). All is guarded by Conn.mu.
 
 package cluster
 
 import (
-	"container/list"
 	"iter"
 	"time"
 
@@ -35,7 +34,7 @@ func (u usage) fits(size, bytesMax int64) bool { return u.count == 0 || u.bytes+
 type shareState struct {
 	usage
 	key   Share
-	queue list.List // Of *Attempt, oldest first.
+	queue backlog
 }
 
 type shares struct {
@@ -67,7 +66,7 @@ func (c *Conn) share(key Share) (idle *shareState) {
 	return idle
 }
 
-func (s *shareState) isIdle() bool { return s.count == 0 && s.queue.Len() == 0 }
+func (s *shareState) isIdle() bool { return s.count == 0 && s.queue.isEmpty() }
 
 // count adds or removes one outstanding request.
 func (all *shares) count(s *shareState, change int, size int64) {
@@ -83,7 +82,7 @@ func (c *Conn) HasRoom(a *Attempt) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := c.share(a.Share)
-	return s.queue.Len() == 0 && c.hasRoom(s, len(a.Body))
+	return s.queue.isEmpty() && c.hasRoom(s, len(a.Body))
 }
 
 // inFlightMax leaves slots for the reserve and the feeds.
@@ -103,40 +102,31 @@ func (c *Conn) hasRoom(s *shareState, bodySize int) bool {
 	return s.count < min(equalPart, 2*countMax-total.count) && total.bytes < 2*bytesMax && s.fits(size, bytesMax/8)
 }
 
-// next returns the oldest waiting attempt, or the newest once the oldest has used half of its time. More arrive than can
-// be served then, and in order each would be sent too late to succeed.
-func (s *shareState) next(now time.Duration) *Attempt {
-	if oldest := s.queue.Front().Value.(*Attempt); now-oldest.queuedAt <= oldest.Deadline-now {
-		return oldest
-	}
-	return s.queue.Back().Value.(*Attempt)
-}
-
 // admit starts the queued attempts for which there is room, first those of the smallest share.
 func (c *Conn) admit(now time.Duration) {
 	for c.shares.queued > 0 {
 		var best *shareState
 		for _, s := range c.shares.all {
-			if s.queue.Len() > 0 && (best == nil || s.count < best.count) && c.hasRoom(s, len(s.next(now).Body)) {
+			if !s.queue.isEmpty() && (best == nil || s.count < best.count) && c.hasRoom(s, len(s.queue.next(now).Body)) {
 				best = s
 			}
 		}
 		if best == nil {
 			return
 		}
-		a := best.next(now)
+		a := best.queue.next(now)
 		c.shares.remove(a)
 		c.start(a, now)
 	}
 }
 
 func (all *shares) push(a *Attempt) {
-	a.place = a.share.queue.PushBack(a)
+	a.share.queue.push(a)
 	all.queued++
 }
 
 func (all *shares) remove(a *Attempt) {
-	a.share.queue.Remove(a.place)
+	a.share.queue.remove(a)
 	all.queued--
 }
 
@@ -150,7 +140,7 @@ func (all *shares) end(a *Attempt, cause error) {
 func (all *shares) waiting() iter.Seq[*Attempt] {
 	return func(yield func(*Attempt) bool) {
 		for _, s := range all.all {
-			for place := s.queue.Front(); place != nil; {
+			for place := s.queue.attempts.Front(); place != nil; {
 				a := place.Value.(*Attempt)
 				if place = place.Next(); !yield(a) {
 					return

@@ -151,7 +151,7 @@ final class Connection {
             return false;
         }
         long room = shares.room(share);
-        Attempt first = share.next(loop.now);
+        Attempt first = share.backlog.next(loop.now);
         Attempt last = first;
         shares.remove(first);
         Call<?> call = first.call;
@@ -188,10 +188,10 @@ final class Connection {
     }
 
     private Attempt peekEncoded(Shares.Share share) {
-        Attempt next = share.next(loop.now);
+        Attempt next = share.backlog.next(loop.now);
         while (next != null && !engine.dispatcher.encode(next)) {
             next.call.unqueue();
-            next = share.next(loop.now);
+            next = share.backlog.next(loop.now);
         }
         return next;
     }
@@ -304,6 +304,7 @@ final class Connection {
         } else if (state != State.OPENING) {
             // Decoding comes first: a request with a malformed reply is still outstanding when the connection closes.
             Object[] outcomes = request.decode(body);
+            shares.onReply(request, outcomes, loop.now);
             release(request);
             if (request.status == Status.SHUTTING_DOWN.code()) {
                 engine.cluster.onShuttingDown(this);

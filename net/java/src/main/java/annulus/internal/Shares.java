@@ -4,7 +4,7 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.function.Predicate;
 
-/** The division of a connection's window, and the attempts that wait for room (rules 59 and 60). */
+/** The division of a connection's window, and the attempts that wait for room (rule 59). */
 final class Shares {
     /** Idle shares are reused for other keys. */
     private final List<Share> all = new ArrayList<>();
@@ -19,19 +19,11 @@ final class Shares {
         private static final long FEEDS = -1;
         private static final long WATCHES = -2;
 
+        final Backlog backlog = new Backlog();
+
         private long key;
         private int count;
         private long bytes;
-        private Attempt oldest;
-        private Attempt newest;
-
-        /**
-         * Returns the oldest waiting attempt, or the newest once the oldest has used half of its time. More arrive
-         * than can be served then, and in order each would be sent too late to succeed.
-         */
-        Attempt next(long now) {
-            return oldest == null || now - oldest.routedAt <= oldest.call.deadline - now ? oldest : newest;
-        }
     }
 
     Shares(Connection connection) {
@@ -46,7 +38,7 @@ final class Shares {
             if (share.key == key) {
                 return share;
             }
-            idle = share.count == 0 && share.oldest == null ? share : idle;
+            idle = share.count == 0 && share.backlog.oldest == null ? share : idle;
         }
         if (idle == null) {
             idle = new Share();
@@ -101,7 +93,7 @@ final class Shares {
     /** Returns whether the call would wait behind others. */
     boolean isBacklogged(Call<?> call) {
         Share share = of(call);
-        Attempt oldest = share.oldest;
+        Attempt oldest = share.backlog.oldest;
         return oldest != null && room(share) < (oldest.call.body == null ? 0 : oldest.call.body.length);
     }
 
@@ -109,7 +101,7 @@ final class Shares {
     Share choose(Predicate<Share> canSend) {
         Share best = null;
         for (Share share : all) {
-            if (share.oldest != null && (best == null || share.count < best.count) && canSend.test(share)) {
+            if (share.backlog.oldest != null && (best == null || share.count < best.count) && canSend.test(share)) {
                 best = share;
             }
         }
@@ -117,38 +109,26 @@ final class Shares {
     }
 
     void add(Attempt attempt) {
-        Share share = of(attempt.call);
-        attempt.share = share;
-        attempt.older = share.newest;
-        if (share.newest == null) {
-            share.oldest = attempt;
-        } else {
-            share.newest.newer = attempt;
-        }
-        share.newest = attempt;
+        attempt.share = of(attempt.call);
+        attempt.share.backlog.add(attempt);
     }
 
     void remove(Attempt attempt) {
-        Share share = attempt.share;
-        if (attempt.older == null) {
-            share.oldest = attempt.newer;
-        } else {
-            attempt.older.newer = attempt.newer;
-        }
-        if (attempt.newer == null) {
-            share.newest = attempt.older;
-        } else {
-            attempt.newer.older = attempt.older;
-        }
+        attempt.share.backlog.remove(attempt);
         attempt.share = null;
-        attempt.older = null;
-        attempt.newer = null;
+    }
+
+    /** The request must still be counted. */
+    void onReply(Request request, Object[] outcomes, long now) {
+        if (!request.isWatch()) {
+            request.share.backlog.onReply(request, outcomes, request.share.count, now);
+        }
     }
 
     List<Attempt> waiting() {
         List<Attempt> attempts = new ArrayList<>();
         for (Share share : all) {
-            for (Attempt attempt = share.oldest; attempt != null; attempt = attempt.newer) {
+            for (Attempt attempt = share.backlog.oldest; attempt != null; attempt = attempt.newer) {
                 attempts.add(attempt);
             }
         }

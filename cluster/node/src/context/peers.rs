@@ -230,6 +230,11 @@ impl PeerTable {
         self.row(node).map_or(0, |it| now.nanos_since(it.received_at))
     }
 
+    /// Whether this shard has just started, and does not know yet whether it can reach the node.
+    pub(crate) fn is_dialling(&self, node: NodeId) -> bool {
+        self.row(node).is_some_and(|it| matches!(it.contact, Contact::Dialling))
+    }
+
     /// Whether this shard seems to be cut off from all other nodes.
     #[inline]
     pub(crate) fn is_isolated(&self) -> bool {

@@ -23,6 +23,10 @@ use crate::timeouts::OPTIONS_NANOS;
 const REUSE_NANOS: u64 = 1_000_000_000;
 /// Longest wait if every node has replied before, in nanoseconds. Clients read the map when a node has gone silent.
 const REFRESH_NANOS: u64 = 250_000_000;
+/// A node that has just started would return a map of only itself, which clients would keep. It delays the map until
+/// it has dialled the other nodes, but at most for this time.
+const DIAL_NANOS_MAX: u64 = 5_000_000_000;
+const DIAL_STEP_NANOS: u64 = 20_000_000;
 
 /// A shard's cache of the other nodes' Redis Cluster ports.
 #[derive(Debug, Default)]
@@ -30,6 +34,7 @@ pub(crate) struct ClusterPorts {
     /// This node's port for cluster clients less its port for native clients.
     pub(crate) distance: i32,
     reported: Rc<RefCell<ReportedPorts>>,
+    first_requested: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -59,6 +64,19 @@ pub(super) fn are_current<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>)
 
 /// Requests the ports, and answers `origin` when all nodes have replied or the time is up.
 pub(super) fn request<D: Disk, R: Runtime>(handler: &mut RedisHandler<'_, D, R>, origin: Origin) {
+    let (now, network) = (handler.cx.now, &handler.cx.network);
+    let first = *handler.connections.redis.ports.first_requested.get_or_insert(now);
+    let mut others = network.topology.nodes().iter().filter(|it| it.id != network.topology.own());
+    if now.nanos_since(first) < DIAL_NANOS_MAX && others.any(|it| network.peers.is_dialling(it.id))
+    {
+        // The ports stay outdated, so the command requests them again.
+        let pause = handler.cx.pause_for(DIAL_STEP_NANOS);
+        handler.cx.spawn(async move {
+            pause.await;
+            Done::Admin { origin, reply: Ok(Vec::new()) }
+        });
+        return;
+    }
     let (map, reported) =
         (map_version(handler), Rc::clone(&handler.connections.redis.ports.reported));
     let (cx, Replication { forwards, .. }) = (&mut *handler.cx, &mut *handler.replication);

@@ -151,7 +151,7 @@ fn parts_in(dirs: &[PathBuf]) -> io::Result<Vec<Vec<PathBuf>>> {
     }
     // The directories of running backups come and go, and operators cannot delete them.
     names.retain(|name| !name.to_string_lossy().starts_with(BACKUP_PREFIX));
-    let parts_of = |name| dirs.iter().map(|dir| dir.join(name)).filter(|it| it.exists()).collect();
+    let parts_of = |name| dirs.iter().map(|dir| dir.join(name)).filter(|it| it.is_dir()).collect();
     Ok(names.iter().map(parts_of).filter(|parts: &Vec<PathBuf>| !parts.is_empty()).collect())
 }
 

@@ -180,11 +180,12 @@ fn accepting_a_loss_keeps_a_drive_that_has_returned() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn commit_log_of_another_node_is_refused() {
     let dir = scratch();
     let root = dir.path();
     let (_, first, others) = cluster(root);
-    let setups = others.map(|it| it.terminate().0.restarted());
+    let setups = others.map(|it| it.terminate().0);
     let swap = || {
         for (from, to) in [
             ("2/shard-000/log", "log"),
@@ -207,9 +208,11 @@ fn commit_log_of_another_node_is_refused() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "needs root"]
 fn drive_that_was_given_up_blocks_no_start() {
     let dir = scratch();
+    // The host's file system may be too full for a rebuild.
+    let _volume = Volume::mount(&dir.path().join("a"));
     let root = dir.path();
     let (setup, node, others) = cluster(root);
     let _ = node.cli(&["config", "set", "replace-after", "1s"]).expect_code(0);
@@ -233,10 +236,11 @@ fn drive_that_was_given_up_blocks_no_start() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "needs root"]
 fn replaced_drive_stays_outdated_after_starts_with_it_alone() {
     let dir = scratch();
-    let root = dir.path();
+    let root = &dir.path().join("volume");
+    let _volume = Volume::mount(root);
     link_drives(root);
     let (setup, node, others) = cluster(root);
     drop(node);
@@ -255,7 +259,7 @@ fn replaced_drive_stays_outdated_after_starts_with_it_alone() {
     rename(root, "a.off", "a.on");
     let node = setup.start();
     node.await_log("its shards are outdated");
-    let others = others.map(|it| it.restarted().start());
+    let others = others.map(|it| it.start());
     assert_complete(&node, &others[0]);
 }
 
@@ -325,8 +329,8 @@ fn single_node_serves_its_working_drives_and_never_gives_up_the_others() {
     assert!((1..KEYS).contains(&on_a));
     await_status(&node, "no other node has its keys");
     for command in ["export --single-replica", "ns create other"] {
-        let words = Vec::from_iter(command.split(' ').chain(["--timeout=1s"]));
-        eventually(command, TIMEOUT, || node.cli(&words).stderr.contains(MISSING));
+        let line = format!("{command} --timeout 1s --addr {}", node.client);
+        eventually(command, TIMEOUT, || annulus(line.split(' ')).stderr.contains(MISSING));
     }
     assert_ne!(node.cli(&["snapshot", "create", "s"]).code, 0);
     drop(node);

@@ -34,8 +34,9 @@ pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
     if node.drives().len() + node.skipped.drives.len() > 1 {
         let (node, mut timer) = (Arc::clone(node), RebuildTimer::default());
         thread().spawn(move || {
+            let mut lacked_room = false;
             while node.state() != State::Draining {
-                check(&node, &mut timer);
+                check(&node, &mut timer, &mut lacked_room);
                 pause(CHECK_INTERVAL);
             }
         })?;
@@ -47,14 +48,20 @@ pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
     Ok(())
 }
 
-fn check(node: &Node, timer: &mut RebuildTimer) {
+fn check(node: &Node, timer: &mut RebuildTimer, lacked_room: &mut bool) {
     let (seen, replace_after) = (node.monitor().observe(node), node.live_config().replace_after);
     let (failed, working): (Vec<&Drive>, Vec<&Drive>) =
         node.drives().iter().partition(|it| seen.has_failed(&it.observe()));
-    let is_pending = replace_after.is_some()
+    let is_wanted = replace_after.is_some()
         && can_rebuild(&seen, &node.schema())
-        && (failed.is_empty() || can_restart(node))
-        && has_room(node, &seen, &working);
+        && (failed.is_empty() || can_restart(node));
+    let is_pending = is_wanted && has_room(node, &seen, &working);
+    if !std::mem::replace(lacked_room, is_wanted && !is_pending) && *lacked_room {
+        tracing::warn!(
+            "cannot rebuild the shards of a failed drive: the other drives would be more than {FULL_PERCENT}% \
+             full; free some space, or replace the drive"
+        );
+    }
     node.skipped.is_rebuild_pending.store(is_pending, Ordering::Relaxed);
     let awaited = || node.skipped.drives.iter().filter(|it| !node.substitutes_for(it).is_empty());
     let has_waited = failed.is_empty() && awaited().all(|it| restart::has_given_up(&it.dir));

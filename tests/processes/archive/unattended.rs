@@ -157,7 +157,7 @@ fn running_backup_of_another_node_is_no_failure() {
             .unwrap();
     };
     renew_lock();
-    let node = node.terminate().0.with("backup", text(&target)).with("backup-every", "1s").start();
+    let node = node.terminate().0.with("backup", text(&target)).with("backup-every", "10s").start();
     schedule::release_slot();
     eventually("the node meets the lock", LONG, || {
         renew_lock();

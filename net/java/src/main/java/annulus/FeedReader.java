@@ -71,7 +71,7 @@ final class FeedReader implements PageSource<FeedPage> {
         List<ChangesCall> started = mayRequest ? newCalls() : List.of();
         Runnable handover = takeArrival();
         for (ChangesCall call : started) {
-            call.future.whenComplete((reply, error) -> onArrival(new Arrival(call, reply, error)));
+            Futures.onEnd(call.future, (reply, error) -> onArrival(new Arrival(call, reply, error)));
             namespace.engine.submit(call);
         }
         takeObsoleteCalls().forEach(call -> call.future.cancel(false));

@@ -1,11 +1,21 @@
 package annulus;
 
+import annulus.internal.Stage;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.BiConsumer;
 
 /** Chains futures without wrapping their exceptions. */
 final class Futures {
     private Futures() { }
+
+    /** Runs a step that never blocks, so it need not wait among the application's callbacks. */
+    static <T> void onEnd(CompletableFuture<T> source, BiConsumer<T, Throwable> step) {
+        if (source instanceof Stage<T> stage) {
+            stage.addStep(step);
+        } else {
+            source.whenComplete(step);
+        }
+    }
 
     static <T> void forward(CompletableFuture<T> source, CompletableFuture<T> target) {
         then(source, target, (value, error) -> {
@@ -19,7 +29,7 @@ final class Futures {
 
     /** Runs the next step of an operation. Whatever the step throws becomes the operation's result. */
     static <T> void then(CompletableFuture<T> source, CompletableFuture<?> result, BiConsumer<T, Throwable> step) {
-        source.whenComplete((value, error) -> run(result, () -> step.accept(value, error)));
+        onEnd(source, (value, error) -> run(result, () -> step.accept(value, error)));
     }
 
     static void run(CompletableFuture<?> result, Runnable step) {
@@ -32,7 +42,7 @@ final class Futures {
 
     /** Cancels a part of an operation when the operation ends. */
     static <T> CompletableFuture<T> partOf(CompletableFuture<?> whole, CompletableFuture<T> part) {
-        whole.whenComplete((value, error) -> {
+        onEnd(whole, (value, error) -> {
             if (!part.isDone()) {
                 part.cancel(false);
             }

@@ -5,6 +5,7 @@ import static annulus.internal.Loop.MS;
 import annulus.internal.Engine;
 import annulus.internal.Loop;
 import annulus.internal.Scope;
+import annulus.internal.Stage;
 import java.util.concurrent.CompletableFuture;
 
 /** A lock that renews itself until it is closed or lost. It is thread-safe, and belongs to no thread. */
@@ -71,8 +72,8 @@ public final class KeyLock implements AutoCloseable {
             return CompletableFuture.completedFuture(null);
         }
         CompletableFuture<Void> release = claim.release(version);
-        CompletableFuture<Void> result = new CompletableFuture<>();
-        release.whenComplete((nothing, error) -> {
+        CompletableFuture<Void> result = new Stage<>();
+        Futures.onEnd(release, (nothing, error) -> {
             if (error == null) {
                 isReleased = true;
             }

@@ -32,7 +32,7 @@ final class LockAcquisition {
     }
 
     private CompletableFuture<KeyLock> run() {
-        sequence.result.whenComplete((lock, error) -> {
+        Futures.onEnd(sequence.result, (lock, error) -> {
             if (lock == null && mayOwnKey) {
                 claim.release(null);
             }

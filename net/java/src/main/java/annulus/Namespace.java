@@ -6,6 +6,7 @@ import annulus.internal.Catalog;
 import annulus.internal.Engine;
 import annulus.internal.Loop;
 import annulus.internal.Scope;
+import annulus.internal.Stage;
 import annulus.internal.Wire;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -343,7 +344,7 @@ public final class Namespace {
         if (batch.size() == 0) {
             return CompletableFuture.completedFuture(List.of());
         }
-        CompletableFuture<List<Outcome>> result = new CompletableFuture<>();
+        CompletableFuture<List<Outcome>> result = new Stage<>();
         Outcome[] outcomes = new Outcome[batch.size()];
         AtomicInteger missing = new AtomicInteger(outcomes.length);
         List<KeyCall<Object>> calls = new ArrayList<>(outcomes.length);
@@ -358,7 +359,7 @@ public final class Namespace {
             KeyCall<Object> call = new KeyCall<>(this, operation, Function.identity(), timeout, now);
             call.orderBy(operation.key(), orders.getOrDefault(operation.key(), Order.HOLD));
             call.pin(binding);
-            Futures.partOf(result, call.future).whenComplete((value, error) -> {
+            Futures.onEnd(Futures.partOf(result, call.future), (value, error) -> {
                 outcomes[index] = new Outcome(error == null ? value : error);
                 if (missing.decrementAndGet() == 0) {
                     result.complete(List.of(outcomes));

@@ -1,5 +1,6 @@
 package annulus;
 
+import annulus.internal.Stage;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
@@ -10,7 +11,7 @@ import java.util.concurrent.TimeoutException;
  * The future of a page. A thread that is interrupted or times out first stops waiting, and then cancels. The page can
  * arrive between the two, so that cancellation succeeds even then, unless the application has read the page since.
  */
-final class PageFuture<P> extends CompletableFuture<P> {
+final class PageFuture<P> extends Stage<P> {
     private volatile boolean isAbandoned;
     private volatile boolean isRead;
 
@@ -68,7 +69,7 @@ final class PageFuture<P> extends CompletableFuture<P> {
     /** Every dependent stage is created here, and receives the page. */
     @Override
     public <U> CompletableFuture<U> newIncompleteFuture() {
-        return read(new CompletableFuture<>());
+        return read(new Stage<>());
     }
 
     private <T> T read(T result) {

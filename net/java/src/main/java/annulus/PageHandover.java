@@ -30,7 +30,7 @@ final class PageHandover<P> {
         offered = new PageFuture<>();
         // A watch can outlast any number of cancelled waits, so they share one callback.
         if (!isLeft || page.isDone()) {
-            page.whenComplete((value, error) -> offer(page));
+            Futures.onEnd(page, (value, error) -> offer(page));
         }
         return offered;
     }

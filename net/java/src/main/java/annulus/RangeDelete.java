@@ -1,12 +1,13 @@
 package annulus;
 
+import annulus.internal.Stage;
 import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 
 /** Deletes a range page by page (rule 42). */
 final class RangeDelete {
-    private final CompletableFuture<Long> result = new CompletableFuture<>();
+    private final CompletableFuture<Long> result = new Stage<>();
     private final Namespace namespace;
     private final Scanner scanner;
     private volatile CompletableFuture<?> running;
@@ -24,7 +25,7 @@ final class RangeDelete {
     }
 
     CompletableFuture<Long> start() {
-        result.whenComplete((count, error) -> cancelIfEnded());
+        Futures.onEnd(result, (count, error) -> cancelIfEnded());
         list();
         return result;
     }

@@ -4,13 +4,14 @@ import annulus.internal.Alarm;
 import annulus.internal.Call;
 import annulus.internal.Engine;
 import annulus.internal.Scope;
+import annulus.internal.Stage;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.BiConsumer;
 
 /** Runs any number of calls, one after another and in constant memory, until its result is completed or cancelled. */
 final class Sequence<R> {
-    final CompletableFuture<R> result = new CompletableFuture<>();
+    final CompletableFuture<R> result = new Stage<>();
 
     private final Engine engine;
     private final Scope scope;
@@ -24,7 +25,7 @@ final class Sequence<R> {
     Sequence(Engine engine, Scope scope) {
         this.scope = scope;
         this.engine = engine;
-        result.whenComplete((value, error) -> {
+        Futures.onEnd(result, (value, error) -> {
             if (current != null) {
                 current.future.cancel(false);
             }

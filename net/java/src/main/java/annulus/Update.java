@@ -5,11 +5,13 @@ import static annulus.internal.Loop.MS;
 import annulus.internal.Alarm;
 import annulus.internal.Call;
 import annulus.internal.Call.Order;
+import annulus.internal.CallbackExecutor;
 import annulus.internal.Catalog;
 import annulus.internal.Engine;
 import annulus.internal.Gate;
 import annulus.internal.Loop;
 import annulus.internal.Scope;
+import annulus.internal.Stage;
 import java.util.Comparator;
 import java.util.Objects;
 import java.util.Optional;
@@ -28,14 +30,14 @@ final class Update {
     /** The blocking update that the thread is in. */
     private static final ThreadLocal<Update> BLOCKING = new ThreadLocal<>();
 
-    private final CompletableFuture<Optional<byte[]>> result = new CompletableFuture<>();
+    private final CompletableFuture<Optional<byte[]>> result = new Stage<>();
     private final Namespace namespace;
     private final Key key;
     private final Function<Entry, byte[]> function;
     private final WriteOptions expiry;
     private final long deadline;
     private final Gate turn;
-    private Executor executor = Runnable::run;
+    private Executor executor;
     private boolean isBlocking;
     private int conflicts;
 
@@ -65,6 +67,7 @@ final class Update {
 
     /** Holds the key from the first read to the last write, so that the caller's later calls see the update. */
     CompletableFuture<Optional<byte[]>> start() {
+        executor = new CallbackExecutor(function);
         return takeTurn(Order.HOLD);
     }
 
@@ -74,7 +77,7 @@ final class Update {
         BlockingQueue<Runnable> steps = new LinkedBlockingQueue<>();
         executor = steps::add;
         isBlocking = true;
-        result.whenComplete((value, error) -> steps.add(() -> { }));
+        Futures.onEnd(result, (value, error) -> steps.add(() -> { }));
         if (isCalledBack(namespace.entry, key)) {
             read(0);
         } else {
@@ -97,8 +100,8 @@ final class Update {
     /** Returns a future that completes after the gates have opened, because its callbacks may block. */
     private CompletableFuture<Optional<byte[]>> takeTurn(Order amongCalls) {
         Gate line = new Gate(namespace.engine, namespace.entry, key, namespace.order(amongCalls), slack());
-        CompletableFuture<Optional<byte[]>> ended = new CompletableFuture<>();
-        Futures.partOf(ended, result).whenComplete((value, error) -> {
+        CompletableFuture<Optional<byte[]>> ended = new Stage<>();
+        Futures.onEnd(Futures.partOf(ended, result), (value, error) -> {
             turn.open();
             line.open();
             Futures.forward(result, ended);

@@ -11,8 +11,9 @@
  *
  * <p>Futures complete on the client's threads. A callback may block, and may make blocking calls: the client then
  * continues on another thread, within about 20 ms. To avoid that delay, pass an executor to {@code thenApplyAsync} and
- * its relatives. While 128 callbacks are blocked, further callbacks wait. Blocking calls, the renewal of locks, and
- * the calls that those callbacks have started still complete.
+ * its relatives. While 128 callbacks are blocked, futures still complete, and further callbacks run one at a time for
+ * each of up to 16 lambda expressions. The driver cannot queue the callbacks of futures that it has not created, such
+ * as the result of {@code allOf}, so give those an executor if they wait for the calls of other threads.
  *
  * <h2>Cancellation</h2>
  *

@@ -11,6 +11,7 @@ import java.io.IOException;
 import java.net.InetSocketAddress;
 import java.nio.channels.SocketChannel;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
@@ -93,6 +94,47 @@ class ThreadingTest {
         foreign.complete(namespace.getAsync(KEY).thenApply(value -> value));
         calls.forEach(CompletableFuture::join);
         assertTrue(clientThreads().size() - earlierThreads.size() < 400);
+    }
+
+    @Test
+    void thousandsOfCallbacksCanWaitForCompositesOfOtherCalls() throws InterruptedException {
+        CompletableFuture<byte[]> start = new CompletableFuture<>();
+        CompletableFuture<CompletableFuture<?>> composite = new CompletableFuture<>();
+        CountDownLatch blocked = new CountDownLatch(128);
+        Runnable await = () -> {
+            blocked.countDown();
+            composite.join().join();
+        };
+        namespace.updateAsync(KEY, entry -> start.join());
+        List<CompletableFuture<?>> reads = new ArrayList<>();
+        List<CompletableFuture<?>> callbacks = new ArrayList<>();
+        for (int i = 0; i < 700; i++) {
+            reads.add(namespace.getAsync(KEY));
+            callbacks.add(reads.get(i).thenRun(await));
+            callbacks.add(namespace.executeAsync(new Batch().put(KEY, VALUE)).thenRun(await));
+        }
+        start.complete(VALUE);
+        blocked.await();
+        composite.complete(CompletableFuture.allOf(
+                CompletableFuture.allOf(reads.toArray(CompletableFuture<?>[]::new)),
+                CompletableFuture.anyOf(namespace.getAsync(KEY).thenCompose(value -> namespace.getAsync(KEY))),
+                namespace.getAsync(KEY).thenCombine(namespace.getAsync(KEY), (first, second) -> first),
+                namespace.executeAsync(new Batch().put(KEY, VALUE)).thenApply(List::size),
+                namespace.updateAsync(KEY, entry -> VALUE)));
+        callbacks.forEach(CompletableFuture::join);
+        assertTrue(clientThreads().size() - earlierThreads.size() < 400);
+    }
+
+    @Test
+    void longChainsOfStagesDoNotOverflowTheStack() {
+        CompletableFuture<byte[]> start = new CompletableFuture<>();
+        CompletableFuture<Integer> first = namespace.updateAsync(KEY, entry -> start.join()).thenApply(value -> 1);
+        CompletableFuture<Integer> sum = first;
+        for (int i = 1; i < 50_000; i++) {
+            sum = sum.thenCombine(first.thenApply(one -> one), Integer::sum);
+        }
+        start.complete(VALUE);
+        assertEquals(50_000, sum.join());
     }
 
     /** The values are far larger than the test's heap. */

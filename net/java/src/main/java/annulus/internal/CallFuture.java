@@ -7,7 +7,7 @@ import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicReference;
 
 /** The future of a call, or a stage that depends on it. It reports cancellations and waiting callbacks to the loop. */
-final class CallFuture<T> extends CompletableFuture<T> {
+final class CallFuture<T> extends Stage<T> {
     /** Empty once the call has completed, so that a future that the application keeps holds only its own result. */
     private final AtomicReference<Call<?>> call;
     private final boolean isDependent;

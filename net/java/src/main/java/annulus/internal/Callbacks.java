@@ -7,7 +7,7 @@ import java.util.Arrays;
  * threads, blocked callbacks would keep the calls that they wait for from completing, so there are several pools.
  */
 final class Callbacks {
-    private final Workers[] pools;
+    private final CallbackPool[] pools;
 
     enum Pool {
         /** The callbacks for which no other callback is known to wait. */
@@ -19,10 +19,10 @@ final class Callbacks {
         /** The driver's own work, such as the renewal of locks. */
         BACKGROUND(16);
 
-        private final int threadsMax;
+        private final int callbacksMax;
 
-        Pool(int threadsMax) {
-            this.threadsMax = threadsMax;
+        Pool(int callbacksMax) {
+            this.callbacksMax = callbacksMax;
         }
 
         /** Returns the pool for the calls that a callback in this one may wait for. */
@@ -35,7 +35,8 @@ final class Callbacks {
     }
 
     Callbacks(Threads threads) {
-        pools = Arrays.stream(Pool.values()).map(pool -> new Workers(threads, pool.threadsMax)).toArray(Workers[]::new);
+        pools = Arrays.stream(Pool.values()).map(pool -> new CallbackPool(threads, pool.callbacksMax, pool.inner()))
+                .toArray(CallbackPool[]::new);
     }
 
     void add(Runnable completion) {
@@ -44,13 +45,12 @@ final class Callbacks {
 
     /** The {@code origin} has started the call, or is null. */
     void add(Runnable completion, Scope origin) {
-        Pool pool = Scope.poolFor(origin);
-        pools[pool.ordinal()].queue.add(() -> Scope.callBack(pool.inner(), origin, completion));
+        pools[Scope.poolFor(origin).ordinal()].add(completion, origin);
     }
 
     boolean isEmpty() {
-        for (Workers pool : pools) {
-            if (!pool.queue.isEmpty()) {
+        for (CallbackPool pool : pools) {
+            if (!pool.workers.queue.isEmpty()) {
                 return false;
             }
         }
@@ -59,8 +59,8 @@ final class Callbacks {
 
     /** Returns whether a thread is running callbacks, and so may be blocked in one. */
     boolean isBusy() {
-        for (Workers pool : pools) {
-            if (pool.isBusy()) {
+        for (CallbackPool pool : pools) {
+            if (pool.workers.isBusy()) {
                 return true;
             }
         }
@@ -70,13 +70,13 @@ final class Callbacks {
     /** Runs the queues on the calling thread, beginning with those that are least likely to block. */
     void runHere() {
         for (int i = pools.length - 1; i >= 0; i--) {
-            pools[i].runHere();
+            pools[i].workers.runHere();
         }
     }
 
     void runElsewhere() {
-        for (Workers pool : pools) {
-            pool.runElsewhere();
+        for (CallbackPool pool : pools) {
+            pool.workers.runElsewhere();
         }
     }
 }

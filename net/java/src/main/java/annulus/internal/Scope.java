@@ -6,10 +6,13 @@ import java.util.function.Supplier;
 /** A callback or a blocking call. While it runs, it may be waiting for its calls, and for those of their callbacks. */
 public final class Scope {
     /** For {@link Call#completeIn}. These are never open, so they do not extend to further calls. */
-    public static final Scope BLOCKING = new Scope(Pool.BLOCKING, true, null);
-    public static final Scope BACKGROUND = new Scope(Pool.BACKGROUND, true, null);
+    public static final Scope BLOCKING = new Scope(Pool.BLOCKING, true, null, null);
+    public static final Scope BACKGROUND = new Scope(Pool.BACKGROUND, true, null, null);
 
     private static final ThreadLocal<Scope> CURRENT = new ThreadLocal<>();
+
+    /** The pool in which further callbacks must wait, or null if this thread may run them. */
+    final CallbackPool fullPool;
 
     private final Pool pool;
     /** Whether its own calls use the pool also after its end, as the pages that a blocking feed reads ahead. */
@@ -17,7 +20,8 @@ public final class Scope {
     private volatile Scope parent;
     private volatile boolean isOpen;
 
-    private Scope(Pool pool, boolean isLasting, Scope parent) {
+    private Scope(Pool pool, boolean isLasting, Scope parent, CallbackPool fullPool) {
+        this.fullPool = fullPool;
         this.pool = pool;
         this.isLasting = isLasting;
         this.parent = parent;
@@ -25,7 +29,7 @@ public final class Scope {
 
     /** Runs a blocking call, which blocked callbacks must not delay. */
     public static <T> T blocking(Supplier<T> call) {
-        Scope scope = new Scope(Pool.BLOCKING, true, null);
+        Scope scope = new Scope(Pool.BLOCKING, true, null, null);
         Scope previous = scope.open();
         try {
             return call.get();
@@ -34,12 +38,14 @@ public final class Scope {
         }
     }
 
-    static void callBack(Pool inner, Scope origin, Runnable callback) {
-        Scope scope = new Scope(inner, false, origin);
+    static void callBack(Pool inner, Scope origin, CallbackPool fullPool, Runnable callback) {
+        Scope scope = new Scope(inner, false, origin, fullPool);
         Scope previous = scope.open();
         try {
             callback.run();
         } finally {
+            // An interrupt that a callback leaves behind must reach neither the next callback nor the selector.
+            Thread.interrupted();
             scope.close(previous);
         }
     }

@@ -69,8 +69,6 @@ final class Workers {
                     runElsewhere();
                 }
                 task.run();
-                // An interrupt that a callback leaves behind must reach neither the next callback nor the selector.
-                Thread.interrupted();
             }
         } finally {
             runningThreads.decrementAndGet();

@@ -18,6 +18,7 @@ STORAGE = crates("engine", "cluster", "src/server")
 PROTOCOL = (*crates("net/wire", "net/conformance"), "net/vectors.json")
 RUST_DRIVER = (*PROTOCOL, *crates("net/client", "engine/model"))
 WHEEL = (*RUST_DRIVER, "net/python/*", "tuning/package/*")
+DRIVER_INPUTS = ("docs/using/data-modelling.md", "LICENSE-*")
 # Rust tests read these files.
 TEST_INPUTS = (
     "engine/*",
@@ -35,7 +36,7 @@ TEST_INPUTS = (
     "tuning/dashboard.json",
 )
 # No step of the full run reads these files. Any other path that matches no step, such as Cargo.lock, selects all steps.
-UNCHECKED = (".gitignore", "bench/rivals/Cargo.lock", "tests/vm/*")
+UNCHECKED = (".gitignore", "bench/rivals/Cargo.lock", "bench/ycsb/*", "tests/vm/*")
 # These paths select all steps, although they match some.
 SHARED = (".ci/tiers/steps.py", ".ci/tiers/runner.py")
 
@@ -88,8 +89,8 @@ STEPS = (
     EXTENDED_PROCESSES,
     Step("released-data", Lane.MAIN, "check_released_data", STORAGE),
     client_suite("python", *WHEEL),
-    client_suite("go", *PROTOCOL, "net/go/*", "docs/using/go.md"),
-    client_suite("java", *PROTOCOL, "net/java/*", "docs/using/java.md"),
+    client_suite("go", *PROTOCOL, "net/go/*", "docs/using/go.md", *DRIVER_INPUTS),
+    client_suite("java", *PROTOCOL, "net/java/*", "docs/using/java.md", *DRIVER_INPUTS),
     client_suite("rust", *RUST_DRIVER, "docs/using/rust.md"),
     client_suite("faults", *WHEEL, "net/go/*", "net/java/*", "tests/src/bin/driver_faults/*", "tests/porcupine/*"),
     client_suite("redis", "net/src/*redis*", "cluster/node/*redis*"),
@@ -162,6 +163,8 @@ STEPS = (
 # Too slow for the full run, because the VM may have to be emulated.
 VM = Step("vm", Lane.MAIN, 'tests/vm/run.sh "$built"')
 RELEASE_ONLY = (client_suite("frameworks"),)
+
+YCSB = Step("ycsb", Lane.MAIN, 'bench/ycsb/check.sh "$built/annulus"')
 
 QUICK = (
     *(step for step in STEPS if step.name in ("format", "clippy", "tidy")),

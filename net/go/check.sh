@@ -47,8 +47,20 @@ CGO_ENABLED=1 CC=gcc GORACE=atexit_sleep_ms=0 go test "${race[@]}" -vet=off -cou
 grep '^ok' "$directory/tests"
 if grep -B 1 -e '--- SKIP' "$directory/tests"; then echo "*** SKIPPED Go tests: see above"; exit 1; fi
 
-# The page's commands and example, in a module outside the checkout.
+# The page's commands and example, in a module outside the checkout. Git maps the URL to a local repository.
+go build "${build[@]}" -o "$directory" ./examples/...
 cd "$directory"
+REPOSITORY=git.invalid/annulus.git
+unset "${!GIT_@}"
+export GIT_CONFIG_GLOBAL=$directory/gitconfig GOMODCACHE=$directory/_modules GOFLAGS='-buildvcs=false -modcacherw'
+git config --global "url.file://$directory/.insteadOf" https://git.invalid/
+git config --global protocol.allow never
+git config --global protocol.file.allow always
+git init --quiet --bare annulus.git
+snapshot() { git -C "$ANNULUS_SOURCE" --git-dir "$directory/annulus.git" --work-tree . "$@"; }
+snapshot add net/go
+snapshot -c user.name=test -c user.email=test@git.invalid commit --quiet --message driver
+COMMIT=$(snapshot rev-parse HEAD)
 mkfifo ready
 "$ANNULUS_BIN" serve --data-dir data --listen 127.0.0.1:0 --peer-listen 127.0.0.1:0 --admin-listen off \
     --shards 1 --memory 256MiB --spin 0s --segment-size 4MiB --log-level error > ready &
@@ -61,4 +73,9 @@ go mod init example 2> /dev/null
 eval "$(blocks sh)" > /dev/null
 go build "${build[@]}" -o example .
 timeout 60 ./example | uniq | diff <(blocks text) -
+module=$(go list -m -f '{{.Dir}}' annulus.invalid/annulus)
+for licence in LICENSE-APACHE LICENSE-MIT; do cmp "$module/$licence" "$ANNULUS_SOURCE/$licence"; done
+
+eval "$(grep -E '^annulus ns create (counters|locks) ' "$ANNULUS_SOURCE/docs/using/data-modelling.md")" > /dev/null
+"$ANNULUS_SOURCE/net/go/examples/check.sh"
 echo "the Go driver has passed its checks"

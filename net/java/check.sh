@@ -1,7 +1,7 @@
 #!/bin/bash
 # Usage: net/java/check.sh [--build] ANNULUS_PROGRAM OUTPUT_DIRECTORY
 #
-# Lints the Java driver, builds it with Maven, tests it on Java 17 and 25, and runs the example of docs/using/java.md.
+# Lints the Java driver, builds it with Maven, tests it on Java 17 and 25, and runs the examples of the manual.
 # Leaves annulus.jar and the conformance kit's test program, driver-java, in OUTPUT_DIRECTORY. With --build, only builds
 # those files.
 set -euo pipefail
@@ -18,7 +18,8 @@ out=$(realpath "$2")
 cd "$(dirname "$0")"
 # shellcheck source=.ci/tools.sh
 source ../../.ci/tools.sh
-page=$(realpath ../../docs/using/java.md)
+root=$(realpath ../..)
+page=$root/docs/using/java.md
 work=$(mktemp -d)
 node=
 trap '[ -z "$node" ] || { kill -KILL "$node"; wait "$node"; } 2>/dev/null || true; rm -rf "$work"' EXIT
@@ -58,7 +59,7 @@ run_tests() {
 check() {
     echo "== lint, build and test on Java 17"
     need checkstyle
-    JAVA_ARGS="${quick[*]}" checkstyle -c checkstyle.xml src
+    JAVA_ARGS="${quick[*]}" checkstyle -c checkstyle.xml src examples
     rm -rf target
     # As in the manual, without a server, which only ClusterTest needs.
     ANNULUS_BIN='' maven install
@@ -100,6 +101,15 @@ done
 if [ "$mode" = check ]; then
     echo "== the example of the manual"
     java "${quick[@]}" -cp "$out/annulus.jar" Example.java "$address" | diff - <(block text)
+    echo "== the recipes, whose comments state their output"
+    sed -En 's/^annulus (ns create (people|accounts))/\1/p' "$root/docs/using/data-modelling.md" |
+        ANNULUS_ADDR=$address xargs -L 1 "$annulus" >/dev/null
+    for recipe in "$root"/net/java/examples/*.java; do
+        java "${quick[@]}" -cp "$out/annulus.jar" "$recipe" "$address" | diff - <(sed -n 's|.*println.*; // ||p' "$recipe")
+    done
+    echo "== the licences"
+    jar --extract --file "$out/annulus.jar" META-INF
+    for licence in LICENSE-APACHE LICENSE-MIT; do cmp "META-INF/$licence" "$root/$licence"; done
     echo "== inexact conditions are logged once per namespace"
     printf '%s\n' 'append a v' 'write b v if=absent' 'append a v ns=seats' 'put a v ns=users' |
         ANNULUS_ADDRESS=$address ANNULUS_TIMEOUT_MS=60000 \

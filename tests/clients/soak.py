@@ -7,7 +7,7 @@ Each DRIVER is the command line of a test program of the conformance kit. The ru
 has occurred once. Memory, threads and descriptors must then be flat, and the archive must have no gap and restore
 exactly what the drivers had written. Only the last node is ever restarted, because a restart hides a leak.
 
-The drivers slow down to keep all processes together below a quarter of a core. No check depends on speed.
+No check depends on speed.
 """
 
 from __future__ import annotations
@@ -31,13 +31,14 @@ from typing import Any, Callable
 
 from lock_contest import PATIENCE, Contender, Contest, kill, paused
 
-CORES_MAX = 0.22
 CONNECTIONS_MAX = 100
 KEYS_PER_DRIVER = 101
 NAMESPACES = ("default", "exact")
+RESTARTED = "node 3"
 RESTORES_MAX = 6
+ROUND_PAUSE_SECONDS = 0.1
 # The growth from the middle third of the run to the last one that counts as noise: an amount plus a fraction.
-NOISE = {"KiB": (4096, 0.05), "threads": (3, 0.0), "descriptors": (8, 0.0)}
+NOISE = {"KiB": (4096, 0.05), "threads": (3, 0.0), "sockets": (2, 0.0), "files": (3, 0.0)}
 FAILURES = ("not-started", "perhaps", "condition-false")
 
 Contents = dict[str, dict[str, str]]
@@ -45,9 +46,20 @@ Contents = dict[str, dict[str, str]]
 
 def usage_of(pid: int) -> dict[str, float]:
     status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
-    ticks = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[11:13]
-    return {"KiB": int(status["RssAnon"].split()[0]), "threads": int(status["Threads"]),
-            "descriptors": len(os.listdir(f"/proc/{pid}/fd")), "cpu": sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")}
+    targets = []
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            targets.append(os.readlink(descriptor))
+    threads = 0
+    for task in Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            # The kernel starts and ends the workers of a ring, depending on the disk's latency.
+            threads += not (task / "comm").read_text().startswith("iou-wrk")
+    sockets = sum(it.startswith("socket:") for it in targets)
+    # Each live table is open, and their number rises until a compaction. A duplicate or a deleted one counts.
+    tables = {it for it in targets if "/table/" in it and "/snapshots/" not in it and not it.endswith("(deleted)")}
+    return {"KiB": int(status["RssAnon"].split()[0]), "threads": threads, "sockets": sockets,
+            "files": len(targets) - sockets - len(tables)}
 
 
 class Cluster(Contest):
@@ -127,9 +139,9 @@ class Cluster(Contest):
 
     def move_shard(self) -> None:
         self.stop_node(2)
-        old, self.second_drives[2] = self.second_drives[2], tempfile.mkdtemp(dir=self.home)
-        shutil.move(f"{old}/shard-001", self.second_drives[2])
-        shutil.rmtree(old)
+        old, self.second_drives[2] = self.second_drives[2], tempfile.mkdtemp(prefix="2", dir=self.home)
+        shutil.move(next(Path(self.home).glob("2*/shard-001")), self.second_drives[2])
+        shutil.rmtree(old, ignore_errors=True)
         self.start_node(2)
 
     def replace_drive(self) -> None:
@@ -138,6 +150,19 @@ class Cluster(Contest):
         os.mkdir(self.second_drives[2])
         # Only a new volume is accepted without the flag.
         self.start_node(2, "--accept-loss")
+
+    def fail_drive(self) -> None:
+        """The node rebuilds the shard on its first drive, and then gets a new second one."""
+        space = shutil.disk_usage(self.home)
+        if space.free < space.total / 5:
+            print("*** SKIPPED: a rebuild needs a fifth of the file system to be free; set TMPDIR", flush=True)
+            return
+        self.cli("config", "set", "replace-after", "3s", "--addr", self.addresses[2])
+        os.rename(self.second_drives[2], f"{self.home}/failed")
+        self.wait_for("the rebuild", lambda: "no longer uses its drive" in self.cli("status", check=False))
+        self.await_health()
+        shutil.rmtree(f"{self.home}/failed")
+        self.move_shard()
 
     def lose_target(self) -> None:
         self.mount(0, os.devnull)
@@ -196,8 +221,6 @@ class Soak:
         self.workers = [Worker(cluster, number, command) for number, command in enumerate(commands)]
         self.samples: dict[str, list[dict[str, float]]] = {}
         self.checkpoints: list[tuple[str, Contents]] = []
-        self.cores = 0.0
-        self.first: tuple[float, float] | None = None
         self.may_work = threading.Event()
 
     def repeat(self, action: Callable[..., None], *arguments: object) -> None:
@@ -214,19 +237,15 @@ class Soak:
         with worker.busy:
             if self.may_work.is_set():
                 worker.work()
-        time.sleep(0.1 if self.cores < CORES_MAX else 2)
+        time.sleep(ROUND_PAUSE_SECONDS)
 
     def sample(self) -> None:
         processes = {f"node {node + 1}": it for node, it in self.cluster.nodes.items()}
         processes.update({Path(it.driver.command).name: it.driver.process for it in self.workers})
-        cpu = sum(os.times()[:4])
         for name, process in processes.items():
             # A fault may have ended it.
             with contextlib.suppress(OSError, KeyError):
-                self.samples.setdefault(name, []).append(usage := usage_of(process.pid))
-                cpu += usage["cpu"]
-        self.first = self.first or (cpu, time.monotonic() - 1)
-        self.cores = (cpu - self.first[0]) / (time.monotonic() - self.first[1])
+                self.samples.setdefault(name, []).append(usage_of(process.pid))
         time.sleep(1)
 
     def hold_workers(self) -> Contents:
@@ -254,7 +273,7 @@ class Soak:
             self.repeat(self.work, worker)
         self.resume_workers()
         faults = [cluster.kill_node, cluster.lose_target, cluster.move_shard, cluster.pause_node,
-                  cluster.leak_connections, cluster.replace_drive]
+                  cluster.leak_connections, cluster.replace_drive, cluster.fail_drive]
         for count, fault in enumerate(itertools.cycle(faults)):
             if count >= len(faults) and time.monotonic() - began > seconds:
                 break
@@ -263,7 +282,7 @@ class Soak:
             cluster.await_health()
             self.add_checkpoint()
         self.checkpoints.append(("latest", self.hold_workers()))
-        print(f"{self.cores:.2f} cores; writes and failed calls: {[(it.rounds, it.failures) for it in self.workers]}")
+        print(f"writes and failed calls: {[(it.rounds, it.failures) for it in self.workers]}")
 
     def growth(self) -> list[str]:
         found = []
@@ -273,6 +292,9 @@ class Soak:
                 values = [it[unit] for it in samples]
                 # Backups and faults cause peaks, whereas a leak also raises the lowest fifth of the samples.
                 middle, last = (statistics.quantiles(it, n=5)[0] for it in (values[third:-third], values[-third:]))
+                if unit == "threads" and name != RESTARTED:
+                    # The threads of a backup linger for much of the time between two.
+                    middle, last = min(values[third:-third]), min(values[-third:])
                 print(line := f"{name}: from {middle:.0f} to {last:.0f} {unit}")
                 if last > middle * (1 + fraction) + amount:
                     found.append(line)

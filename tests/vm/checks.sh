@@ -39,7 +39,6 @@ check_lost_drive() {
 
 check_stalled_drive() {
     start_on_two_drives
-    override TimeoutStopSec=1s
     fsfreeze --freeze /mnt
     eventually has_logged 'the disk is stalled'
     # The command reports that the node cannot exit.
@@ -73,8 +72,12 @@ check_cores() {
     eventually has_logged 'moved off its cores'
     systemctl set-property --runtime annulus AllowedCPUs=0-1
     eventually is_pinned 1 1
-    systemctl set-property --runtime annulus CPUQuota=10%
+    systemctl set-property --runtime annulus CPUQuota=30%
+    # An idle node would not use up its quota.
+    yes >/dev/null &
+    echo $! >"/sys/fs/cgroup$(property ControlGroup)/cgroup.procs"
     eventually reports_throttling
+    kill $!
     systemctl set-property --runtime annulus CPUQuota=
 }
 
@@ -102,8 +105,8 @@ check_encrypted_volume() {
     cryptsetup luksFormat --batch-mode --pbkdf pbkdf2 --pbkdf-force-iterations 1000 "${drive}0" /run/key
     cryptsetup open --key-file /run/key "${drive}0" data
     mkfs.ext4 -q /dev/mapper/data
-    mount /dev/mapper/data "$state"
     configure "data-dir = '$state'" 'shards = 1'
+    mount /dev/mapper/data "$state"
     systemctl start annulus
     annulus put key value
     systemctl restart annulus
@@ -119,8 +122,9 @@ check_image() {
     openssl rand -hex 32 >secrets/cluster-secret
     # Debian 12 has version 1 of Compose, which takes the name from the environment.
     sed -i '/^name:/d' compose.yaml
-    # Under emulation, starting a health check can take longer than its timeout.
+    # Under emulation, starting a health check can take longer than its timeout, and a node of full size is slow.
     sed -i '/^  image:/a\  healthcheck: { interval: 30s, timeout: 5m }' compose.yaml
+    sed -i '/^x-environment:/a\  ANNULUS_SPIN: 0s\n  ANNULUS_PARTITION_BITS: "6"\n  ANNULUS_SEGMENT_SIZE: 4MiB' compose.yaml
     trap 'docker-compose logs --no-color --tail 10' EXIT
     export COMPOSE_PROJECT_NAME=annulus COMPOSE_HTTP_TIMEOUT=600
     docker-compose up --detach
@@ -146,7 +150,8 @@ property() { systemctl show --value --property "$1" annulus; }
 # has PROPERTY PATTERN
 # shellcheck disable=SC2053
 has() { [[ "$(property "$1")" = $2 ]]; }
-has_logged() { [[ "$(journalctl "_SYSTEMD_INVOCATION_ID=$(property InvocationID)")" = *"$1"* ]]; }
+# has_logged PATTERN
+has_logged() { [[ "$(journalctl "_SYSTEMD_INVOCATION_ID=$(property InvocationID)")" = *$1* ]]; }
 # is_pinned SHARD CORE
 is_pinned() { grep -qsPz "(?s)\tannulus-$1\n.*Cpus_allowed_list:\t$2\n" "/proc/$(property MainPID)"/task/*/status; }
 container() { echo "annulus_annulus-$1_1"; }
@@ -167,19 +172,19 @@ doctor_reports() {
 
 configure() {
     printf '%s\n' "$@" "memory = '512MiB'" "segment-size = '4MiB'" "spin = '0s'" 'partition-bits = 6' >/etc/annulus.toml
+    eventually systemctl daemon-reload
 }
 
 override() {
     mkdir -p "$overrides"
     printf '[Service]\n%s\n' "$1" >"$overrides/check.conf"
-    systemctl daemon-reload
+    eventually systemctl daemon-reload
 }
 
-# add_volume DRIVE MOUNT_POINT: does not mount it.
+# add_volume DRIVE MOUNT_POINT: does not mount it. systemd learns of it in `configure`.
 add_volume() {
     mkfs.ext4 -q -F "$drive$1"
     echo "$drive$1 $2 ext4 nofail,x-systemd.device-timeout=3s" >>/etc/fstab
-    systemctl daemon-reload
 }
 
 unplug() { echo 1 >"/sys$(udevadm info --query path "$drive$1")/device/device/remove"; }
@@ -187,9 +192,9 @@ unplug() { echo 1 >"/sys$(udevadm info --query path "$drive$1")/device/device/re
 start_on_two_drives() {
     add_volume 0 "$state"
     add_volume 1 /mnt
+    configure "data-dir = ['$state', '/mnt']" 'shards = 2'
     systemctl start "$state" /mnt
     chown annulus /mnt
-    configure "data-dir = ['$state', '/mnt']" 'shards = 2'
     systemctl start annulus
 }
 
@@ -202,16 +207,22 @@ clean_up() {
     rm -rf "${state:?}"/* "$overrides" /run/systemd/system.control /etc/fstab
     echo 1 >/sys/bus/pci/rescan
     udevadm wait --timeout 300 "${drive}0"
-    systemctl daemon-reload
     systemctl reset-failed
 }
 
 # Docker comes last, because it enables the cpuset controller.
-[ $# -gt 0 ] || set -- late_volume lost_drive stalled_drive waiting_node cores doctor encrypted_volume image
+[ $# -gt 0 ] ||
+    set -- late_volume lost_drive stalled_drive waiting_node cores doctor encrypted_volume image
+# Every reload of systemd runs all generators, which is slow under emulation. An empty file masks one.
+mkdir -p /run/systemd/system-generators
+for path in /lib/systemd/system-generators/*; do
+    [[ "$path" = *fstab* ]] || : >"/run/systemd/system-generators/${path##*/}"
+done
 dpkg --install annulus.deb || exit
 failures=0
 for name in "$@"; do
-    clean_up &>/dev/null
+    began=$SECONDS
+    [ "$name" = "$1" ] || clean_up &>/dev/null
     # Not a condition, where `set -e` would have no effect.
     (
         set -Eeo pipefail
@@ -220,7 +231,7 @@ for name in "$@"; do
     )
     status=$?
     if [ "$status" = 0 ]; then
-        echo "ok $name"
+        echo "ok $name ($((SECONDS - began)) s)"
     else
         echo "FAILED: $name"
         systemctl status --lines 30 --full annulus

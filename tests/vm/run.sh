@@ -26,7 +26,8 @@ echo "${@:2}" >"$input/selection"
 tar -C "$input" -cf "$work/input.tar" .
 # Stands in for the base image. Without sources, apt is content with the installed packages.
 base="$(debian_tar)"
-tar --delete ./etc/apt/sources.list ./usr/share/{doc,locale,man} ./var/lib/apt/lists <"$base" >"$work/base.tar"
+tar --delete ./etc/apt/sources.list ./var/lib/apt/lists ./usr/share/{doc,locale,man,zoneinfo} \
+    ./usr/lib/x86_64-linux-gnu/{gconv,perl-base} <"$base" >"$work/base.tar"
 
 machine=(-nodefaults -nographic -no-reboot -snapshot -accel kvm -accel tcg -cpu Westmere -m 4G -smp "2,sockets=2")
 for disk in "$cache/$system/root.ext4" "$work/input.tar" "$work/base.tar"; do
@@ -38,8 +39,8 @@ for n in 0 1; do
     machine+=(-object "memory-backend-ram,id=ram$n,size=2G" -numa "node,nodeid=$n,memdev=ram$n")
     machine+=(-numa "cpu,node-id=$n,socket-id=$n")
 done
-# On a busy host, the kernel would distrust its timers.
-boot="root=/dev/vda rw quiet console=ttyS0 mitigations=off cryptomgr.notests no_timer_check tsc=reliable"
+# On a busy host, the kernel would distrust its timers. With fixed addresses, the emulator can reuse translated code.
+boot="root=/dev/vda rw quiet console=ttyS0 mitigations=off norandmaps cryptomgr.notests no_timer_check tsc=reliable"
 timeout --foreground 1h qemu-system-x86_64 "${machine[@]}" -serial "file:$work/console" -serial stdio \
     -kernel "$cache/$system/vmlinuz" -initrd "$cache/$system/initrd.img" \
     -append "$boot" </dev/null |

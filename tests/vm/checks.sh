@@ -37,6 +37,36 @@ check_lost_drive() {
     has Result success
 }
 
+# The node restarts itself twice: to use a late drive, and to continue without a lost one.
+check_restart_in_place() {
+    local process n
+    start_on_two_drives
+    for n in 4 5; do
+        systemd-run --quiet --unit "peer-$n" annulus serve --config /etc/annulus.toml --data-dir "/srv/peer-$n" \
+            --listen "127.0.0.1:7${n}01" --peer-listen "127.0.0.1:7${n}02" --admin-listen off \
+            --shards 1 --join 127.0.0.1:7301
+    done
+    eventually has_healthy_cluster
+    eventually annulus put key value
+    systemctl stop annulus
+    systemctl stop /mnt
+    systemctl start annulus
+    process="$(property MainPID)"
+    systemctl start /mnt
+    eventually has_logged 'restarting to use a drive that has returned*annulus ready'
+    eventually has_healthy_cluster
+    unplug 0
+    eventually annulus config set replace-after 1s
+    eventually has_logged 'restarting to rebuild*annulus ready'
+    eventually has_healthy_cluster
+    has ActiveState active
+    has MainPID "$process"
+    # The unit's working directory is still on the lost drive.
+    systemctl restart annulus
+    eventually has StatusText 'serving*'
+    [ "$(eventually annulus get key)" = value ]
+}
+
 check_stalled_drive() {
     start_on_two_drives
     fsfreeze --freeze /mnt
@@ -158,6 +188,11 @@ container() { echo "annulus_annulus-$1_1"; }
 in_container() { docker exec --env ANNULUS_TIMEOUT "$(container "$1")" annulus "${@:2}"; }
 is_healthy() { [ "$(docker inspect --format '{{.State.Health.Status}}' "$(container "$1")")" = healthy ]; }
 
+has_healthy_cluster() {
+    local status
+    status="$(annulus status --check --json)" && [ "$(grep -o '"display_state": *"up"' <<<"$status" | wc -l)" = 3 ]
+}
+
 reports_throttling() {
     { printf 'GET /metrics HTTP/1.0\r\n\r\n' >&0 && grep 'stall_seconds_count.*cgroup_throttling.* [1-9]'; } \
         <>/dev/tcp/127.0.0.1/7303
@@ -200,7 +235,7 @@ start_on_two_drives() {
 
 clean_up() {
     ! mountpoint /mnt || fsfreeze --unfreeze /mnt
-    systemctl stop annulus
+    systemctl stop annulus 'peer-*'
     eventually fails grep -qx annulus /proc/[0-9]*/comm
     umount "$state" /mnt
     cryptsetup close data
@@ -212,7 +247,7 @@ clean_up() {
 
 # Docker comes last, because it enables the cpuset controller.
 [ $# -gt 0 ] ||
-    set -- late_volume lost_drive stalled_drive waiting_node cores doctor encrypted_volume image
+    set -- late_volume lost_drive stalled_drive waiting_node cores doctor encrypted_volume restart_in_place image
 # Every reload of systemd runs all generators, which is slow under emulation. An empty file masks one.
 mkdir -p /run/systemd/system-generators
 for path in /lib/systemd/system-generators/*; do

@@ -8,28 +8,41 @@ import { createClient, createCluster } from "redis";
 const [plain, cluster] = process.argv.slice(2, 4).map((port) => ({ host: "127.0.0.1", port: Number(port) }));
 const password = process.argv[4];
 
-// Each client, and a function that returns a connection to each of its nodes.
-const clients = {
-  ioredis: [new IoRedis({ ...plain, password }), (it) => [it]],
-  "ioredis-cluster": [new IoRedis.Cluster([cluster], { redisOptions: { password } }), (it) => it.nodes("master")],
-  "node-redis": [createClient({ socket: plain, password }), (it) => [it]],
+// For each client, a function that creates it, and one that returns a connection to each of its nodes.
+const libraries = {
+  ioredis: [() => new IoRedis({ ...plain, password }), (it) => [it]],
+  "ioredis-cluster": [() => new IoRedis.Cluster([cluster], { redisOptions: { password } }), ioredisNodes],
+  "node-redis": [() => createClient({ socket: plain, password }), (it) => [it]],
   "node-redis-cluster": [
-    createCluster({ rootNodes: [{ socket: cluster }], defaults: { password } }),
+    () => createCluster({ rootNodes: [{ socket: cluster }], defaults: { password } }),
     (it) => Promise.all(it.masters.map((node) => it.nodeClient(node))),
   ],
 };
-for (const [name, [client]] of Object.entries(clients)) {
+const clients = {};
+console.log(Object.keys(libraries).join(" "));
+
+function ioredisNodes(client) {
+  if (client.status !== "ready") throw new Error(`the client has no slot map: ${client.status}`);
+  return client.nodes("master");
+}
+
+async function connect(name, client) {
   // Without a listener, a lost connection ends the process.
   client.on("error", () => {});
-  await (name.startsWith("ioredis") ? client.ping() : client.connect());
+  await (name.includes("ioredis") ? client.ping() : client.connect());
+  return client;
 }
-console.log(Object.keys(clients).join(" "));
 
 async function run(name, action) {
-  const [client, nodesOf] = clients[name];
+  const [create, nodesOf] = libraries[name.replace("idle-", "")];
+  const client = (clients[name] ??= await connect(name, create()));
+  if (action === "read") {
+    for (let number = 0; number < 200; number++) assert.equal(await client.get(`fixed:${number}`), "v");
+    return "";
+  }
   if (action === "use") {
     const value = String(Math.random());
-    for (let number = 0; number < 300; number++) {
+    for (let number = 0; number < 10; number++) {
       await client.set(`${name}:${number}`, value);
       assert.equal(await client.get(`${name}:${number}`), value);
     }

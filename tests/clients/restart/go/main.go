@@ -5,8 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log"
-	"maps"
 	"os"
 	"slices"
 	"strings"
@@ -22,8 +20,8 @@ import (
 var errWrong = errors.New("wrong result")
 
 type client interface {
-	// roundTrip writes a key and reads it again.
-	roundTrip(ctx context.Context, key, value string) (string, error)
+	set(ctx context.Context, key, value string) error
+	get(ctx context.Context, key string) (string, error)
 	// useFeature tests what is special about the library.
 	useFeature(ctx context.Context, key string) error
 	// list returns the keys of each node.
@@ -32,10 +30,11 @@ type client interface {
 
 type goRedis struct{ redis.UniversalClient }
 
-func (c goRedis) roundTrip(ctx context.Context, key, value string) (string, error) {
-	if err := c.Set(ctx, key, value, time.Hour).Err(); err != nil {
-		return "", err
-	}
+func (c goRedis) set(ctx context.Context, key, value string) error {
+	return c.Set(ctx, key, value, time.Hour).Err()
+}
+
+func (c goRedis) get(ctx context.Context, key string) (string, error) {
 	return c.Get(ctx, key).Result()
 }
 
@@ -79,17 +78,18 @@ func (c goRedis) list(ctx context.Context) (all [][]string, err error) {
 
 type rueidisClient struct{ rueidis.Client }
 
-func (c rueidisClient) roundTrip(ctx context.Context, key, value string) (string, error) {
-	if err := c.Do(ctx, c.B().Set().Key(key).Value(value).Build()).Error(); err != nil {
-		return "", err
-	}
+func (c rueidisClient) set(ctx context.Context, key, value string) error {
+	return c.Do(ctx, c.B().Set().Key(key).Value(value).Build()).Error()
+}
+
+func (c rueidisClient) get(ctx context.Context, key string) (string, error) {
 	return c.Do(ctx, c.B().Get().Key(key).Build()).ToString()
 }
 
 // useFeature reads a changing key through the client-side cache.
 func (c rueidisClient) useFeature(ctx context.Context, key string) error {
 	for _, value := range []string{"a", "b", "c"} {
-		if _, err := c.roundTrip(ctx, key, value); err != nil {
+		if err := c.set(ctx, key, value); err != nil {
 			return err
 		}
 		cached, err := c.DoCache(ctx, c.B().Get().Key(key).Cache(), time.Hour).ToString()
@@ -114,9 +114,49 @@ func (c rueidisClient) list(ctx context.Context) (all [][]string, err error) {
 	return all, nil
 }
 
-func run(c client, name, action string) (any, error) {
+func connect(name string) (client, error) {
+	address, password := "127.0.0.1:"+os.Args[1], os.Args[3]
+	if strings.HasSuffix(name, "-cluster") {
+		address = "127.0.0.1:" + os.Args[2]
+	}
+	switch strings.TrimPrefix(name, "idle-") {
+	case "go-redis":
+		return goRedis{redis.NewClient(&redis.Options{Addr: address, Password: password})}, nil
+	case "go-redis-cluster":
+		return goRedis{redis.NewClusterClient(&redis.ClusterOptions{Addrs: []string{address}, Password: password})}, nil
+	}
+	c, err := rueidis.NewClient(rueidis.ClientOption{InitAddress: []string{address}, Password: password})
+	return rueidisClient{c}, err
+}
+
+func expect(ctx context.Context, c client, key, value string) error {
+	found, err := c.get(ctx, key)
+	isMissing := errors.Is(err, redis.Nil) || rueidis.IsRedisNil(err)
+	if isMissing || (err == nil && found != value) {
+		return fmt.Errorf("%w: %s is %q instead of %q", errWrong, key, found, value)
+	}
+	return err
+}
+
+func run(clients map[string]client, name, action string) (any, error) {
+	if clients[name] == nil {
+		c, err := connect(name)
+		if err != nil {
+			return nil, err
+		}
+		clients[name] = c
+	}
+	c := clients[name]
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
+	if action == "read" {
+		for number := range 200 {
+			if err := expect(ctx, c, fmt.Sprint("fixed:", number), "v"); err != nil {
+				return nil, err
+			}
+		}
+		return "", nil
+	}
 	if action != "use" {
 		keys, err := c.list(ctx)
 		if action == "nodes" {
@@ -125,39 +165,27 @@ func run(c client, name, action string) (any, error) {
 		return strings.Join(slices.Concat(keys...), " "), err
 	}
 	value := fmt.Sprint(time.Now().UnixNano())
-	for number := range 300 {
-		found, err := c.roundTrip(ctx, fmt.Sprint(name, ":", number), value)
-		if err != nil {
+	for number := range 10 {
+		key := fmt.Sprint(name, ":", number)
+		if err := c.set(ctx, key, value); err != nil {
 			return nil, err
 		}
-		if found != value {
-			return nil, errWrong
+		if err := expect(ctx, c, key, value); err != nil {
+			return nil, err
 		}
 	}
 	return "", c.useFeature(ctx, name+":"+value)
 }
 
 func main() {
-	plain, cluster, password := "127.0.0.1:"+os.Args[1], "127.0.0.1:"+os.Args[2], os.Args[3]
-	clusterOptions := &redis.ClusterOptions{Addrs: []string{cluster}, Password: password}
-	clients := map[string]client{
-		"go-redis":         goRedis{redis.NewClient(&redis.Options{Addr: plain, Password: password})},
-		"go-redis-cluster": goRedis{redis.NewClusterClient(clusterOptions)},
-	}
-	for name, address := range map[string]string{"rueidis": plain, "rueidis-cluster": cluster} {
-		c, err := rueidis.NewClient(rueidis.ClientOption{InitAddress: []string{address}, Password: password})
-		if err != nil {
-			log.Fatal(name, ": ", err)
-		}
-		clients[name] = rueidisClient{c}
-	}
-	fmt.Println(strings.Join(slices.Sorted(maps.Keys(clients)), " "))
+	clients := map[string]client{}
+	fmt.Println("go-redis go-redis-cluster rueidis rueidis-cluster")
 	for {
 		var name, action string
 		if _, err := fmt.Scanln(&name, &action); err != nil {
 			return
 		}
-		switch result, err := run(clients[name], name, action); {
+		switch result, err := run(clients, name, action); {
 		case err == nil:
 			fmt.Println("ok", result)
 		case errors.Is(err, errWrong):

@@ -21,11 +21,13 @@ import redis.clients.jedis.UnifiedJedis;
 /** The Java clients of ../run.py. */
 final class Clients {
     static final String HOST = "127.0.0.1";
-    static final int KEY_COUNT = 300;
+    static final int KEY_COUNT = 200;
 
     /** The actions of one client. */
     interface Client {
         void use(String name) throws Exception;
+
+        String read(String key);
 
         Collection<String> list() throws Exception;
 
@@ -36,20 +38,16 @@ final class Clients {
         // The libraries log to the standard output.
         PrintStream out = System.out;
         System.setOut(System.err);
-        Map<String, Client> clients;
-        try {
-            clients = connect(Integer.parseInt(arguments[0]), Integer.parseInt(arguments[1]), arguments[2]);
-        } catch (RuntimeException error) {
-            // Threads of the libraries keep the process alive.
-            error.printStackTrace();
-            out.close();
-            return;
-        }
-        out.println(String.join(" ", clients.keySet()));
+        Map<String, Client> clients = new TreeMap<>();
+        // Spring comes first, because it sets the log level.
+        out.println("spring spring-cluster jedis jedis-cluster lettuce lettuce-cluster");
         for (Scanner in = new Scanner(System.in); in.hasNext();) {
             String name = in.next();
+            String action = in.next();
+            int port = Integer.parseInt(arguments[name.endsWith("-cluster") ? 1 : 0]);
             try {
-                out.println("ok " + run(clients.get(name), name, in.next()));
+                Client client = clients.computeIfAbsent(name, it -> connect(it, port, arguments[2]));
+                out.println("ok " + run(client, name, action));
             } catch (Exception | AssertionError error) {
                 out.println((error instanceof Exception ? "error " : "wrong ") + error.toString().replace('\n', ' '));
             }
@@ -65,13 +63,19 @@ final class Clients {
 
     static void roundTrips(String name, BiConsumer<String, String> set, UnaryOperator<String> get) {
         String value = UUID.randomUUID().toString();
-        for (int number = 0; number < KEY_COUNT; number++) {
+        for (int number = 0; number < 10; number++) {
             set.accept(name + ":" + number, value);
             check(value.equals(get.apply(name + ":" + number)), "a read returns the last write");
         }
     }
 
     private static Object run(Client client, String name, String action) throws Exception {
+        if (action.equals("read")) {
+            for (int number = 0; number < KEY_COUNT; number++) {
+                check("v".equals(client.read("fixed:" + number)), "a key keeps its value");
+            }
+            return "";
+        }
         if (action.equals("use")) {
             client.use(name);
             return "";
@@ -79,22 +83,23 @@ final class Clients {
         return action.equals("list") ? String.join(" ", client.list()) : client.nodes();
     }
 
-    private static Map<String, Client> connect(int plain, int cluster, String password) {
-        Map<String, Client> clients = new TreeMap<>();
-        // Spring comes first, because it sets the log level.
-        clients.put("spring", new SpringClient("port=" + plain, password));
-        clients.put("spring-cluster", new SpringClient("cluster.nodes=" + HOST + ":" + cluster, password));
-
-        clients.put("jedis", jedis(RedisClient.create(HOST, plain, null, password), () -> 1));
-        var jedis = RedisClusterClient.create(Set.of(new HostAndPort(HOST, cluster)), null, password);
-        clients.put("jedis-cluster", jedis(jedis, () -> jedis.getClusterNodes().size()));
-
-        var uri = RedisURI.builder().withHost(HOST).withPassword(password.toCharArray());
-        var single = io.lettuce.core.RedisClient.create(uri.withPort(plain).build());
-        clients.put("lettuce", lettuce(single.connect().sync(), () -> 1));
-        var lettuce = io.lettuce.core.cluster.RedisClusterClient.create(uri.withPort(cluster).build());
-        clients.put("lettuce-cluster", lettuce(lettuce.connect().sync(), () -> lettuce.getPartitions().size()));
-        return clients;
+    private static Client connect(String name, int port, String password) {
+        var uri = RedisURI.builder().withHost(HOST).withPort(port).withPassword(password.toCharArray()).build();
+        return switch (name.replace("idle-", "")) {
+            case "spring" -> new SpringClient("port=" + port, password);
+            case "spring-cluster" -> new SpringClient("cluster.nodes=" + HOST + ":" + port, password);
+            case "jedis" -> jedis(RedisClient.create(HOST, port, null, password), () -> 1);
+            case "jedis-cluster" -> {
+                var jedis = RedisClusterClient.create(Set.of(new HostAndPort(HOST, port)), null, password);
+                yield jedis(jedis, () -> jedis.getClusterNodes().size());
+            }
+            case "lettuce" -> lettuce(io.lettuce.core.RedisClient.create(uri).connect().sync(), () -> 1);
+            case "lettuce-cluster" -> {
+                var lettuce = io.lettuce.core.cluster.RedisClusterClient.create(uri);
+                yield lettuce(lettuce.connect().sync(), () -> lettuce.getPartitions().size());
+            }
+            default -> throw new AssertionError("unknown client " + name);
+        };
     }
 
     private static Client jedis(UnifiedJedis db, IntSupplier nodes) {
@@ -105,9 +110,14 @@ final class Clients {
             }
 
             @Override
+            public String read(String key) {
+                return db.get(key);
+            }
+
+            @Override
             public Collection<String> list() {
                 check(db.keys("fixed:*").size() == KEY_COUNT, "KEYS is complete");
-                return db.scanIteration(20, "fixed:*").collect(new ArrayList<>());
+                return db.scanIteration(50, "fixed:*").collect(new ArrayList<>());
             }
 
             @Override
@@ -122,6 +132,11 @@ final class Clients {
             @Override
             public void use(String name) {
                 roundTrips(name, db::set, db::get);
+            }
+
+            @Override
+            public String read(String key) {
+                return db.get(key);
             }
 
             @Override

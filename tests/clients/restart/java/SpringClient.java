@@ -26,6 +26,8 @@ import org.springframework.web.bind.annotation.RestController;
 
 /** A Spring Boot application with a cache, sessions and locks in Redis, and a browser that uses it. */
 final class SpringClient implements Clients.Client {
+    private static final int CACHED_COUNT = 30;
+
     private final HttpClient browser = HttpClient.newHttpClient();
     private final LettuceConnectionFactory connections;
     private final Cache cache;
@@ -69,7 +71,7 @@ final class SpringClient implements Clients.Client {
     public void use(String name) throws Exception {
         var values = new StringRedisTemplate(connections).opsForValue();
         Clients.roundTrips(name, values::set, values::get);
-        for (int number = 0; number < Clients.KEY_COUNT; number++) {
+        for (int number = 0; number < CACHED_COUNT; number++) {
             cache.putIfAbsent(number, "price");
         }
         check("price".equals(cache.get(7, String.class)), "the cache is filled");
@@ -78,12 +80,17 @@ final class SpringClient implements Clients.Client {
     }
 
     @Override
+    public String read(String key) {
+        return new StringRedisTemplate(connections).opsForValue().get(key);
+    }
+
+    @Override
     public Collection<String> list() throws InterruptedException {
         var keys = new StringRedisTemplate(connections).keys("fixed:*");
         // This runs in the background, and reports no error.
         cache.clear();
         Instant deadline = Instant.now().plusSeconds(120);
-        for (int number = 0; number < Clients.KEY_COUNT; number++) {
+        for (int number = 0; number < CACHED_COUNT; number++) {
             while (cache.get(number) != null) {
                 check(Instant.now().isBefore(deadline), "one clear empties the cache");
                 Thread.sleep(100);

@@ -111,7 +111,14 @@ class Cluster:
     def is_settled(self) -> bool:
         """Whether the running nodes agree on the slot map. Reading the map would affect the listings."""
         has_all = all(f"cluster_size:{len(self.nodes)}" in str(self.send(it, "CLUSTER", "INFO")) for it in self.nodes)
-        return has_all and all(isinstance(self.send(it, "DBSIZE"), int) for it in self.nodes)
+        return has_all and all(map(self.is_confirmed, self.nodes))
+
+    def is_confirmed(self, node: int) -> bool:
+        """A node counts keys, or asks for a reload of the map, only after the others have confirmed that map."""
+        try:
+            return isinstance(self.send(node, "DBSIZE"), int)
+        except redis.RedisError as error:
+            return "cannot count keys" in str(error)
 
     def serves_plain_client(self, node: int) -> bool:
         """This client has the address and the library of a cluster client."""

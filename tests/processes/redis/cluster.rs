@@ -323,8 +323,13 @@ fn cluster_client_with_an_outdated_map_lists_all_keys_and_is_redirected() {
         node
     });
     assert_eq!(count(2), keys.len());
-    text(&mut connect(0), "CLUSTER NODES");
-    assert_eq!(count(3), keys.len());
+    eventually("a client with the new map can count", PATIENCE, || {
+        let counts = (0..3).map(|node| {
+            text(&mut connect(node), "CLUSTER NODES");
+            connect(node).line("DBSIZE")[1..].parse::<usize>().ok()
+        });
+        counts.sum::<Option<usize>>().inspect(|sum| assert_eq!(*sum, keys.len())).is_some()
+    });
     // Another process on this host may still use the old map.
     found.clear();
     for node in 0..2 {

@@ -21,6 +21,8 @@ use serde::{Deserialize, Serialize};
 /// With these limits, the whole record fits into one message.
 const MAPS_MAX: usize = 32;
 const READS_MAX: usize = 4096;
+/// A listing this soon after a read of the map is taken to come from the process that has read it.
+const RELOAD_US_MAX: u64 = 3_000_000;
 /// For so long after a reader has read a newer map, another of its processes may still use the older one.
 const SUPERSEDED_US_MAX: u64 = 24 * 3_600_000_000;
 
@@ -40,10 +42,14 @@ impl RedisMapReaders {
 pub(crate) struct MapReads {
     /// By the [`checksum`] of their nodes.
     maps: BTreeMap<u32, SlotMap>,
-    /// When each reader began to read each map.
+    /// By the reader and the map.
     #[serde(with = "entries")]
-    reads: BTreeMap<(Reader, u32), u64>,
+    reads: BTreeMap<(Reader, u32), ReadTimes>,
 }
+
+/// When a reader changed to a map, and when it last read that map.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct ReadTimes(u64, u64);
 
 /// The clients that a node cannot distinguish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -78,18 +84,23 @@ impl SlotMap {
 }
 
 impl MapReads {
-    /// Records that a client receives this map. Returns whether that has changed the record.
+    /// Records that a client receives this map. Returns false if it merely reads the newest map again.
     pub(crate) fn note(&mut self, reader: Option<Reader>, mut map: SlotMap) -> bool {
+        let id = checksum(&map.nodes);
         if let Some(newest) = self.maps().max_by_key(|it| it.read_us) {
             let last = self.history(|it| Some(it) == reader).first().map(|(_, map)| *map);
             if newest.nodes == map.nodes && last == Some(newest) {
+                if let Some(times) = reader.and_then(|it| self.reads.get_mut(&(it, id))) {
+                    times.1 = times.1.max(map.read_us);
+                }
                 return false;
             }
             // The clock of another node may be ahead.
             map.read_us = map.read_us.max(newest.read_us.saturating_add(1));
         }
-        let id = checksum(&map.nodes);
-        let reads = reader.map(|it| ((it, id), map.read_us)).into_iter().collect();
+
+        let reads =
+            reader.map(|it| ((it, id), ReadTimes(map.read_us, map.read_us))).into_iter().collect();
         self.merge(MapReads { maps: [(id, map)].into(), reads });
         true
     }
@@ -108,6 +119,12 @@ impl MapReads {
 
     pub(crate) fn maps(&self) -> impl Iterator<Item = &SlotMap> {
         self.maps.values()
+    }
+
+    /// Whether this reader has just read the map of these nodes.
+    pub(crate) fn has_reloaded(&self, reader: Option<Reader>, nodes: &[u32], now_us: u64) -> bool {
+        let times = reader.and_then(|it| self.reads.get(&(it, checksum(nodes))));
+        times.is_some_and(|it| now_us.saturating_sub(it.1) < RELOAD_US_MAX)
     }
 
     /// The maps that exactly this reader has ever read.
@@ -134,7 +151,7 @@ impl MapReads {
     fn history(&self, includes: impl Fn(Reader) -> bool) -> Vec<(u64, &SlotMap)> {
         let reads = self.reads.iter().filter(|((reader, _), _)| includes(*reader));
         let mut history: Vec<_> =
-            reads.filter_map(|((_, id), at)| Some((*at, self.maps.get(id)?))).collect();
+            reads.filter_map(|((_, id), at)| Some((at.0, self.maps.get(id)?))).collect();
         history.sort_unstable_by_key(|it| Reverse(*it));
         history
     }
@@ -173,7 +190,7 @@ fn keep_greatest<K: Ord + Copy, V: Ord>(
 mod entries {
     use serde::{Deserialize as _, Deserializer, Serializer};
 
-    type Reads = std::collections::BTreeMap<(super::Reader, u32), u64>;
+    type Reads = std::collections::BTreeMap<(super::Reader, u32), super::ReadTimes>;
 
     pub(super) fn serialize<S: Serializer>(reads: &Reads, to: S) -> Result<S::Ok, S::Error> {
         to.collect_seq(reads)

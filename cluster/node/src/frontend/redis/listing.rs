@@ -117,7 +117,11 @@ impl Listing {
         if chosen == self.own || held.first().is_some_and(substitutes) {
             Contribution::All
         } else if held.iter().any(|map| substitutes(map) && self.may_use(map)) {
-            Contribution::Precaution(None)
+            // A count cannot be right for both maps, so DBSIZE fails until the client has reloaded its map.
+            match reads.has_reloaded(self.client, &self.live, self.now_us) {
+                true => Contribution::Precaution(None),
+                false => Contribution::Overlapping,
+            }
         } else {
             Contribution::Nothing
         }
@@ -216,11 +220,15 @@ mod tests {
     #[test]
     fn precaution_ends_after_a_day_or_when_the_keys_exclude_the_old_map() {
         let mut reads = MapReads::default();
-        for nodes in [vec![2, 3], vec![1, 3], vec![1, 2]] {
+        for nodes in [vec![2, 3], vec![1, 3], vec![1, 2], vec![1, 2, 3]] {
             reads.note(Some(reader(1)), SlotMap { is_majority: true, read_us: 0, nodes });
         }
         let other = Reader { library: 7, ..reader(1) };
         reads.note(Some(other), SlotMap { is_majority: true, read_us: 0, nodes: vec![1, 2, 3] });
+        reads.note(
+            Some(reader(1)),
+            SlotMap { is_majority: true, read_us: 3_600_000_000, nodes: vec![1, 2, 3] },
+        );
         let decide = |client, used_slots, hours: u64| {
             let (live, client, pattern, now_us) =
                 (vec![1, 2, 3], Some(client), b"*".to_vec(), hours * 3_600_000_000);
@@ -236,7 +244,8 @@ mod tests {
             }
             .decide(&reads)
         };
-        assert_eq!(decide(reader(1), 10..8000, 23), Contribution::Precaution(None));
+        assert_eq!(decide(reader(1), 10..8000, 1), Contribution::Precaution(None));
+        assert_eq!(decide(reader(1), 10..8000, 23), Contribution::Overlapping);
         assert_eq!(
             [decide(reader(1), 6000..9000, 0), decide(reader(1), 0..0, 25), decide(other, 0..0, 0)],
             [Contribution::Nothing; 3]

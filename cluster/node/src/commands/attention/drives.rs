@@ -37,8 +37,9 @@ pub(super) fn of_failed<'a>(
         {
             return Attention::new(
                 format!("node {id} cannot write to its drive {dir}"),
-                "no other node has its keys, so repair or mount the drive. If it is lost, mount an empty drive in its \
-                 place, start the node once with --accept-loss, and restore a backup",
+                "no other node has its keys, so repair or mount the drive. If it is lost, copy the backup target, \
+                 mount an empty drive, start the node once with --accept-loss, and restore from that copy; later \
+                 backups lack the lost keys",
             );
         }
         let outlook = match node.faults.contains(Fault::RebuildPending)

@@ -201,9 +201,7 @@ async fn rotate(
         return Err(ServiceError::InvalidPause { pause_ms });
     }
     let (journals, pause) = (dir.join(JOURNAL_DIR), Duration::from_millis(pause_ms.into()));
-    let create =
-        |part: &Path| std::fs::create_dir_all(part.join(JOURNAL_DIR)).and_then(|()| renew(part));
-    let created = on_drives(node, runtime, dir, create);
+    let created = on_drives(node, runtime, dir, create_journal_dir);
     let rotated = on_all_recorders(node, name, |shard, reply| {
         let dir = node.on_drive(node.drive_of(shard), &journals);
         RecorderRequest::Rotate { dir, sequence, pause, reply }
@@ -222,6 +220,18 @@ async fn rotate(
     let mut rotated = *last;
     rotated.moment = moment;
     Ok(rotated)
+}
+
+/// Never creates the directory of a drive that has vanished: the node would take it for another mount, and exit.
+fn create_journal_dir(part: &Path) -> io::Result<()> {
+    let journals = part.join(JOURNAL_DIR);
+    for dir in part.parent().into_iter().chain([part, journals.as_path()]) {
+        match std::fs::create_dir(dir) {
+            Err(error) if !dir.is_dir() => return Err(error),
+            _ => {}
+        }
+    }
+    renew(part)
 }
 
 /// Runs blocking work on the part of `dir` on each drive in use. It fails only if it fails on all of them.

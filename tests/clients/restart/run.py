@@ -205,7 +205,8 @@ def main() -> None:
             return cluster.is_settled()
 
         in_all_programs(Program.check)
-        for node in 2, 1, 0:
+        # The idle ioredis loses its last connection in the third outage, and then needs node 0 for a new map.
+        for node in 2, 0, 1:
             for change in cluster.stop, cluster.start:
                 change(node)
                 eventually("the nodes agree", is_settled_after_listing)

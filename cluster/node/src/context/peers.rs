@@ -232,7 +232,10 @@ impl PeerTable {
 
     /// Whether this shard has just started, and does not know yet whether it can reach the node.
     pub(crate) fn is_dialling(&self, node: NodeId) -> bool {
-        self.row(node).is_some_and(|it| matches!(it.contact, Contact::Dialling))
+        // A message of the node can end `Contact::Dialling` before the first link is up.
+        let is_unknown =
+            |it: &Peer| it.shard_count.is_none() && !matches!(it.contact, Contact::Lost);
+        self.row(node).is_some_and(is_unknown)
     }
 
     /// Whether this shard seems to be cut off from all other nodes.

@@ -24,7 +24,7 @@ const READS_MAX: usize = 4096;
 /// A listing this soon after a read of the map is taken to come from the process that has read it.
 const RELOAD_US_MAX: u64 = 3_000_000;
 /// For so long after a reader has read a newer map, another of its processes may still use the older one.
-const SUPERSEDED_US_MAX: u64 = 24 * 3_600_000_000;
+pub(crate) const SUPERSEDED_US_MAX: u64 = 24 * 3_600_000_000;
 
 /// The slot maps that Redis Cluster clients have read. All shards of a node share this.
 #[derive(Debug, Default)]

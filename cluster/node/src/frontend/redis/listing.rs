@@ -14,6 +14,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use annulus_engine::disk::Disk;
+use annulus_engine::model::crc;
 use annulus_engine::runtime::Runtime;
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +22,7 @@ use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::cluster::{Share, live_nodes, tag_of};
-use crate::metadata::map_readers::{MapReads, Reader, SlotMap};
+use crate::metadata::map_readers::{MapReads, Reader, SUPERSEDED_US_MAX, SlotMap};
 use crate::replication::membership::live_nodes::MAP_EXCHANGE_LEVEL;
 
 /// The keys that a node lists.
@@ -116,7 +117,9 @@ impl Listing {
             |map: &&SlotMap| !map.contains(chosen) && self.substitute(map) == Some(self.own);
         if chosen == self.own || held.first().is_some_and(substitutes) {
             Contribution::All
-        } else if held.iter().any(|map| substitutes(map) && self.may_use(map)) {
+        } else if held.iter().any(|map| substitutes(map) && self.may_use(map))
+            || self.may_have_dropped(chosen, reads)
+        {
             // A count cannot be right for both maps, so DBSIZE fails until the client has reloaded its map.
             match reads.has_reloaded(self.client, &self.live, self.now_us) {
                 true => Contribution::Precaution(None),
@@ -132,6 +135,14 @@ impl Listing {
     fn substitute(&self, map: &SlotMap) -> Option<u32> {
         let (first, second) = self.live.split_at(self.live.len() / 2);
         second.iter().chain(first).copied().find(|node| map.contains(*node))
+    }
+
+    /// ioredis drops each node whose connection ends, without reading a map, and so can be left with any of the others.
+    fn may_have_dropped(&self, node: u32, reads: &MapReads) -> bool {
+        let is_recent = |map: &SlotMap| self.now_us.saturating_sub(map.read_us) < SUPERSEDED_US_MAX;
+        self.client.is_some_and(|it| it.library == crc::append(0, b"ioredis"))
+            && self.used_slots.is_empty()
+            && reads.maps().any(|map| !map.contains(node) && is_recent(map))
     }
 
     /// False if the connection has sent a key that this map assigns to another node.
@@ -223,6 +234,8 @@ mod tests {
         for nodes in [vec![2, 3], vec![1, 3], vec![1, 2], vec![1, 2, 3]] {
             reads.note(Some(reader(1)), SlotMap { is_majority: true, read_us: 0, nodes });
         }
+        let ioredis = Reader { library: crc::append(0, b"ioredis"), ..reader(1) };
+        reads.note(Some(ioredis), SlotMap { is_majority: true, read_us: 0, nodes: vec![1, 2, 3] });
         let other = Reader { library: 7, ..reader(1) };
         reads.note(Some(other), SlotMap { is_majority: true, read_us: 0, nodes: vec![1, 2, 3] });
         reads.note(
@@ -246,6 +259,7 @@ mod tests {
         };
         assert_eq!(decide(reader(1), 10..8000, 1), Contribution::Precaution(None));
         assert_eq!(decide(reader(1), 10..8000, 23), Contribution::Overlapping);
+        assert_eq!(decide(ioredis, 0..0, 23), Contribution::Overlapping);
         assert_eq!(
             [decide(reader(1), 6000..9000, 0), decide(reader(1), 0..0, 25), decide(other, 0..0, 0)],
             [Contribution::Nothing; 3]

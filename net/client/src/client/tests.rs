@@ -21,6 +21,7 @@ mod streams;
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -108,6 +109,15 @@ struct Store {
 struct FakeServer {
     address: String,
     store: Arc<Store>,
+    /// The listening socket, as a type that can be shut down.
+    listener: TcpStream,
+}
+
+/// All tests share the descriptors of one process, which may have only 1,024.
+impl Drop for FakeServer {
+    fn drop(&mut self) {
+        let _ = self.listener.shutdown(std::net::Shutdown::Both);
+    }
 }
 
 impl FakeServer {
@@ -123,14 +133,13 @@ impl FakeServer {
 
     fn listen(listener: &TcpListener, info: ServerInfo, store: Store) -> FakeServer {
         let address = listener.local_addr().unwrap().to_string();
-        let listener = listener.try_clone().unwrap();
+        let [listener, handle] = [(); 2].map(|()| listener.try_clone().unwrap());
         let store = Arc::new(store);
         let shared = Arc::clone(&store);
         let ServerInfo { welcome, options, .. } = info;
         std::thread::spawn(move || {
-            for socket in listener.incoming() {
+            for socket in listener.incoming().map_while(std::result::Result::ok) {
                 let (welcome, store) = (welcome.clone(), Arc::clone(&shared));
-                let socket = socket.unwrap();
                 if store.refuse.load(Ordering::SeqCst) {
                     continue;
                 }
@@ -146,7 +155,7 @@ impl FakeServer {
                 });
             }
         });
-        FakeServer { address, store }
+        FakeServer { address, store, listener: OwnedFd::from(handle).into() }
     }
 
     fn options(&self) -> ClientOptions {
@@ -851,7 +860,8 @@ fn unknown_namespace_error_names_it() {
         mode: Mode::Siblings,
         name: "carts".to_owned(),
     });
-    let client = FakeServer::with(info).client();
+    let server = FakeServer::with(info);
+    let client = server.client();
     let error = client.namespace("nobody").err().unwrap();
     assert_eq!(error, Error::NoNamespace { name: "nobody".to_owned() });
     assert!(error.to_string().contains("no permission"), "{error}");

@@ -27,7 +27,8 @@ fn scan_stream_loses_nothing_after_a_dropped_future_or_an_error() {
 
 #[test]
 fn range_and_feed_streams_end_after_a_refusal() {
-    let space = FakeServer::start().namespace().asynchronous();
+    let server = FakeServer::start();
+    let space = server.namespace().asynchronous();
     let range: Vec<_> =
         block_on(space.range(b"g", RangeOptions::default()).into_stream().collect());
     assert!(matches!(range[..], [Err(Error::Refused { status: Status::ITEMS_MISMATCH, .. })]));
@@ -37,7 +38,8 @@ fn range_and_feed_streams_end_after_a_refusal() {
 
 #[test]
 fn following_feed_ends_when_its_client_is_closed() {
-    let space = FakeServer::start().namespace().asynchronous();
+    let server = FakeServer::start();
+    let space = server.namespace().asynchronous();
     let mut feed = space.changes(ChangesOptions::default().follow());
     block_on(space.client().close());
     let error = feed.next_batch().now_or_never().expect("it does not wait").unwrap_err();

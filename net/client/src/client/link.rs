@@ -294,9 +294,10 @@ impl Served for Shared {
 
 /// Requests that wait for room in the window, oldest first.
 ///
-/// They are served in order until the oldest has waited for half of its time. From then on there
+/// They are served in order until the oldest has used seven eighths of its time. From then on there
 /// are more than can be served, and the newest go first: the oldest would hardly be answered in
-/// time, and in order neither would any behind it (Maurer, "Fail at Scale", 2015).
+/// time, and in order neither would any behind it (Maurer, "Fail at Scale", 2015). An earlier change
+/// would starve callers that would all succeed in order.
 #[derive(Default)]
 struct Waiters(VecDeque<Waiter>);
 
@@ -332,7 +333,7 @@ impl Waiters {
         loop {
             self.prune();
             let Some(oldest) = self.0.front() else { return false };
-            let newest_first = now.nanos_since(oldest.since) > oldest.deadline.nanos_since(now);
+            let newest_first = now.nanos_since(oldest.since) / 7 > oldest.deadline.nanos_since(now);
             let next = if newest_first { self.0.pop_back() } else { self.0.pop_front() };
             if next.is_some_and(|next| next.wake.send(()).is_ok()) {
                 return true;
@@ -628,12 +629,12 @@ mod tests {
     }
 
     #[test]
-    fn queue_is_fifo_until_the_oldest_has_used_half_its_timeout() {
+    fn queue_is_fifo_until_the_oldest_has_little_time_left() {
         let mut waiters = Waiters::default();
         let mut all: Vec<_> = (0..5).map(|at| wait(&mut waiters, at)).collect();
-        assert!(waiters.wake_one(Instant(40 * MS)) && is_woken(&mut all[0]));
-        assert!(waiters.wake_one(Instant(60 * MS)) && is_woken(&mut all[4]), "the newest");
-        assert!(waiters.wake_one(Instant(60 * MS)) && is_woken(&mut all[3]));
+        assert!(waiters.wake_one(Instant(85 * MS)) && is_woken(&mut all[0]));
+        assert!(waiters.wake_one(Instant(90 * MS)) && is_woken(&mut all[4]), "the newest");
+        assert!(waiters.wake_one(Instant(90 * MS)) && is_woken(&mut all[3]));
         // The two that are left time out, and a new one arrives.
         all.clear();
         let mut last = wait(&mut waiters, 110);

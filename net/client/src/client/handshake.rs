@@ -88,7 +88,14 @@ pub(super) fn secure(
         return Ok(None);
     };
     seed_thread(tls)?;
-    tls.session(host).map(Some)
+    let session = tls.session(host)?;
+    // A node that has waited too long refuses in plaintext, which would look like a server without TLS.
+    if socket.peek(&mut [0]).is_ok_and(|size| size > 0) {
+        let what = "the server replied before the TLS handshake began; this client was stalled, the node has \
+                    too many connections, or this is not its client port";
+        return Err(io::Error::new(ErrorKind::ConnectionAborted, what));
+    }
+    Ok(Some(session))
 }
 
 impl Handshake {
@@ -178,5 +185,23 @@ impl Handshake {
         let _ = self.stream.encode(&mut self.output);
         let _ = self.stream.write(&mut self.output);
         tls::rejected(cause)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn refusal_of_a_stalled_client_is_not_taken_for_a_lack_of_tls() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        listener.accept().unwrap().0.write_all(b"timed out").unwrap();
+        let access = Access { tls: Some(tls::Tls::of_cluster([0; 32]).unwrap()), login: None };
+        let error = secure(&socket, "localhost", &access).err().unwrap();
+        assert!(error.to_string().contains("stalled"), "{error}");
     }
 }

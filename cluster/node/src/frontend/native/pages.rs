@@ -5,8 +5,7 @@
 //!
 //! Invariant: a reservation lasts until the page is answered, even if its connection is closed before.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId};
@@ -63,15 +62,18 @@ pub(crate) struct WaitingPage {
 }
 
 /// The memory that is reserved for the replies of pages under way, by connection and request ID.
-#[derive(Debug, Default)]
-pub(crate) struct Reservations(BTreeMap<(ConnectionKey, u32), PagesOfId>);
-
+///
 /// A client may use one ID for several requests, and an answer does not reveal to which of them it belongs.
 #[derive(Debug, Default)]
-struct PagesOfId {
-    charges: VecDeque<Charge>,
-    feeds: BTreeSet<NamespaceId>,
+pub(crate) struct Reservations {
+    /// With the number of each page.
+    charges: BTreeMap<(RequestKey, u64), Charge>,
+    /// They stay until all pages of their ID are answered.
+    feeds: BTreeSet<(RequestKey, NamespaceId)>,
+    page_count: u64,
 }
+
+type RequestKey = (ConnectionKey, u32);
 
 impl Reservations {
     /// The namespaces to whose feeds the answer with this ticket may belong.
@@ -80,16 +82,21 @@ impl Reservations {
         connection: ConnectionKey,
         ticket: &Ticket,
     ) -> impl Iterator<Item = NamespaceId> {
-        self.0.get(&(connection, ticket.request_id())).into_iter().flat_map(|it| &it.feeds).copied()
+        let id = (connection, ticket.request_id());
+        self.feeds.range((id, NamespaceId(0))..=(id, NamespaceId(u32::MAX))).map(|it| it.1)
     }
 
     /// Ends the reservation of a page that is answered.
     pub(crate) fn release(&mut self, connection: ConnectionKey, ticket: &Ticket) {
-        if let Entry::Occupied(mut pages) = self.0.entry((connection, ticket.request_id())) {
-            pages.get_mut().charges.pop_front();
-            if pages.get().charges.is_empty() {
-                pages.remove();
-            }
+        let id = (connection, ticket.request_id());
+        let mut pages = self.charges.range((id, 0)..=(id, u64::MAX)).map(|it| *it.0);
+        let (Some(oldest), next) = (pages.next(), pages.next()) else { return };
+        self.charges.remove(&oldest);
+        while next.is_none()
+            && let Some(&feed) =
+                self.feeds.range((id, NamespaceId(0))..).next().filter(|it| it.0 == id)
+        {
+            self.feeds.remove(&feed);
         }
     }
 }
@@ -141,15 +148,16 @@ pub(super) fn begin_pages<D: Disk, R: Runtime>(
         }
         work.settle_replies(replies);
         let id = (connection, page.ticket.request_id());
-        let pages = requests.connections.reservations.0.entry(id).or_default();
+        let pages = &mut requests.connections.reservations;
         if let PageQuery::Changes(request) = &page.query {
-            pages.feeds.insert(request.namespace);
+            pages.feeds.insert((id, request.namespace));
         }
         let mut charge = Charge::default();
         if !page.query.may_idle() {
             charge.set(budget, Purpose::Expected, bytes);
         }
-        pages.charges.push_back(charge);
+        pages.page_count += 1;
+        pages.charges.insert((id, pages.page_count), charge);
         *page.query.bytes_max() = size;
         let (origin, deadline) = (Origin::Connection(connection, page.ticket), page.deadline);
         match page.query {

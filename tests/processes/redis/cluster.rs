@@ -288,17 +288,32 @@ fn cluster_client_with_an_outdated_map_lists_all_keys_and_is_redirected() {
         }
         found.sort();
     };
-    assert_eq!(count(3), keys.len());
-    let (mut early, mut found) = (Vec::new(), Vec::new());
-    let early_cursor = scan_page(&mut connect(1), "0", &mut early);
-
-    let stopped = third.terminate().0;
-    wait_for_slot_map(&cluster[..2], 2);
     let connect_as = |library: &str, node: usize| {
         let mut client = connect(node);
         client.expect_replies(&format!("CLIENT SETINFO LIB-NAME {library}"), "+OK");
         client
     };
+    let plain_clients_get_all_keys = || {
+        for node in 0..3 {
+            let (mut client, mut cursor, mut found) =
+                (connect_as("plain", node), "0".to_owned(), Vec::new());
+            loop {
+                cursor = scan_page(&mut client, &cursor, &mut found);
+                if cursor == "0" {
+                    break;
+                }
+            }
+            found.sort();
+            assert_eq!(found, keys, "node {node}");
+        }
+    };
+    assert_eq!(count(3), keys.len());
+    plain_clients_get_all_keys();
+    let (mut early, mut found) = (Vec::new(), Vec::new());
+    let early_cursor = scan_page(&mut connect(1), "0", &mut early);
+
+    let stopped = third.terminate().0;
+    wait_for_slot_map(&cluster[..2], 2);
     let [old_map, _] =
         [connect(0), connect_as("routing", 0)].map(|mut it| text(&mut it, "CLUSTER NODES"));
     assert_eq!(count(2), keys.len());
@@ -308,6 +323,7 @@ fn cluster_client_with_an_outdated_map_lists_all_keys_and_is_redirected() {
     third.await_ready();
     wait_for_slot_map(&cluster, 3);
     assert_eq!([count(2), count(3)], [keys.len(); 2]);
+    plain_clients_get_all_keys();
     (0..).zip(cursors).for_each(|(node, cursor)| finish_scan(node, cursor, &mut found));
     assert_eq!(found, keys);
     // This SCAN began with a third of the slots, and can no longer rely on the other nodes.

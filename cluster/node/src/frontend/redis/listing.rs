@@ -7,6 +7,9 @@
 //! After a rolling restart, no node may be in all maps. Each map that the client may use and that lacks the chosen node then
 //! gets a substitute, so keys can be repeated, but not missed.
 //!
+//! A library that has read no map is either a plain client, or holds a map that the nodes have forgotten. Every node lists
+//! all keys for it.
+//!
 //! Invariant: a node leaves keys to other nodes only after all nodes that are up have confirmed that they decide on the
 //! same facts. A client's address only ever adds keys, because the nodes may see different addresses.
 
@@ -33,7 +36,7 @@ pub(super) enum Contribution {
     Nothing,
     /// All keys, although other nodes may list some too.
     Overlapping,
-    /// All keys, only in case that the client uses a superseded map. Only the keys of the share are counted.
+    /// All keys, in case that the client uses a superseded map or none. Only the keys of the share are counted.
     Precaution(Option<Share>),
 }
 
@@ -86,6 +89,18 @@ pub(super) fn request<D: Disk, R: Runtime>(
 
 impl Listing {
     fn decide(&self, reads: &MapReads) -> Contribution {
+        // Without a name, it may be redis-cli in a script that visits each node and expects each key once.
+        let has_no_map =
+            self.client.is_some_and(|it| it.library != 0 && reads.read_by(it).is_empty());
+        match self.divide(reads) {
+            Contribution::Slots(share) if has_no_map => Contribution::Precaution(Some(share)),
+            Contribution::Nothing if has_no_map => Contribution::Precaution(None),
+            contribution => contribution,
+        }
+    }
+
+    /// The contribution for a client that asks all nodes of its map.
+    fn divide(&self, reads: &MapReads) -> Contribution {
         let Some(share) = Share::of(self.own, &self.live) else { return Contribution::Overlapping };
         let lacks_a_node = |map: &SlotMap| !self.live.iter().all(|node| map.contains(*node));
         let held = reads.held_by(self.client, self.now_us);

@@ -187,7 +187,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 Err(what) => return refuse(session, out, what),
             },
             Verb::Rename | Verb::Renamenx | Verb::Copy => {
-                match Transfer::new(command.verb, arguments) {
+                match Transfer::new(command.verb, arguments, session.client.database) {
                     Ok(transfer) => Step::Transfer(Box::new(transfer)),
                     Err(what) => return refuse(session, out, what),
                 }

@@ -432,7 +432,8 @@ mod tests {
     fn transfer_reply(verb: Verb, answers: &[&Answer<'_>]) -> Option<String> {
         let mut arguments = OwnedArguments::default();
         ["command", "old", "new"].iter().for_each(|it| arguments.push(it.as_bytes()));
-        let mut step = Step::Transfer(Box::new(Transfer::new(verb, arguments.as_ref()).unwrap()));
+        let mut step =
+            Step::Transfer(Box::new(Transfer::new(verb, arguments.as_ref(), 0).unwrap()));
         let (mut out, moment) = (Vec::new(), ReplyContext { now_ms: 0, random: 0, size_max: 0 });
         let mut is_done = false;
         for answer in answers {

@@ -85,16 +85,21 @@ impl Transfer {
     ///
     /// # Errors
     /// The text of the reply.
-    pub(super) fn new(verb: Verb, arguments: Arguments<'_>) -> Result<Transfer, &'static str> {
+    pub(super) fn new(
+        verb: Verb,
+        arguments: Arguments<'_>,
+        database: u8,
+    ) -> Result<Transfer, &'static str> {
         let mut keeps_other = verb != Verb::Rename;
         let mut options = arguments.from(3).iter();
         while let Some(option) = options.next() {
             match option.to_ascii_uppercase().as_slice() {
                 b"REPLACE" => keeps_other = false,
-                b"DB" if options.next().and_then(parse_integer).is_none() => {
-                    return Err("ERR value is not an integer or out of range");
-                }
-                b"DB" => return Err("ERR COPY to another database is not supported"),
+                b"DB" => match options.next().and_then(parse_integer) {
+                    Some(number) if number == i64::from(database) => {}
+                    Some(_) => return Err("ERR COPY to another database is not supported"),
+                    None => return Err("ERR value is not an integer or out of range"),
+                },
                 _ => return Err("ERR syntax error"),
             }
         }

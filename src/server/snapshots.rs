@@ -37,7 +37,7 @@ pub(crate) async fn create(
         {
             return Err(ServiceError::SnapshotExists);
         }
-        Ok(std::fs::create_dir_all(&created[0])?)
+        Ok(create_part(&created[0])?)
     })
     .await?;
     let drives = Vec::from_iter(node.drives());
@@ -87,6 +87,17 @@ pub(crate) async fn delete(node: &Node, name: &str) -> Reply {
     }
 }
 
+/// Creates a part and the directory that contains it, but never the directory of a drive that has vanished. The node
+/// would take that for another mount, and exit.
+pub(crate) fn create_part(part: &Path) -> io::Result<()> {
+    part.parent().into_iter().chain([part]).try_for_each(ensure_dir)
+}
+
+/// Creates a directory unless it exists. Its parent must exist.
+pub(crate) fn ensure_dir(dir: &Path) -> io::Result<()> {
+    std::fs::create_dir(dir).or_else(|error| if dir.is_dir() { Ok(()) } else { Err(error) })
+}
+
 /// The directory of the snapshots on each working drive.
 pub(crate) fn dirs_of(node: &Node) -> Vec<PathBuf> {
     node.on_each_drive(&node.config().data_dir.join(SNAPSHOT_DIR))
@@ -118,7 +129,7 @@ fn working_shards(node: &Node) -> impl Iterator<Item = usize> {
 async fn fill(node: &Node, disk: &RingDisk, parts: &[PathBuf]) -> Result<(), ServiceError> {
     let (created, paths) = (parts.to_vec(), paths_of(node, &parts[0]));
     on_a_thread(move || {
-        created.iter().try_for_each(std::fs::create_dir_all)?;
+        created.iter().try_for_each(|part| create_part(part))?;
         Ok(paths.iter().try_for_each(SnapshotPaths::prepare)?)
     })
     .await?;

@@ -357,3 +357,12 @@ fn single_node_serves_its_working_drives_and_never_gives_up_the_others() {
     assert_eq!(export(&node, &[]).len(), on_a);
     fill(&node, KEYS);
 }
+
+#[test]
+fn snapshot_does_not_recreate_a_vanished_drive() {
+    let dir = scratch();
+    let node = on_drives(dir.path(), &["a", "b"]).start();
+    rename(dir.path(), "b", "gone");
+    assert_ne!(node.cli(&["snapshot", "create", "s"]).code, 0);
+    assert!(!dir.path().join("b").exists());
+}

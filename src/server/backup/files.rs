@@ -23,7 +23,7 @@ use crate::backup::snapshots::{directory_of, list_snapshot, renew};
 use crate::node::requests::{Reply, on_a_thread, request_files};
 use crate::node::{FilesStep, Node};
 use crate::service_error::ServiceError;
-use crate::snapshots::remove;
+use crate::snapshots::{ensure_dir, remove};
 use crate::stalls::unless_stalled;
 use annulus_admin::Source as _;
 
@@ -42,7 +42,7 @@ pub(crate) async fn begin_backup(node: &Node, of: &BackupBegin) -> Reply {
     outdated::check_begin(node)?;
     let created = dir.clone();
     on_a_thread(move || {
-        std::fs::create_dir_all(created.parent().unwrap_or(Path::new(".")))?;
+        ensure_dir(created.parent().unwrap_or(Path::new(".")))?;
         std::fs::create_dir(&created).map_err(ServiceError::Io)
     })
     .await?;

@@ -30,7 +30,7 @@ use crate::node::requests::{
 use crate::node::{FilesStep, Node, ShardRequest};
 use crate::service_error::ServiceError;
 use crate::snapshots::linked::SnapshotPaths;
-use crate::snapshots::remove;
+use crate::snapshots::{create_part, ensure_dir, remove};
 use crate::stalls::unless_stalled;
 
 impl RecorderRequest {
@@ -222,15 +222,10 @@ async fn rotate(
     Ok(rotated)
 }
 
-/// Never creates the directory of a drive that has vanished: the node would take it for another mount, and exit.
-fn create_journal_dir(part: &Path) -> io::Result<()> {
-    let journals = part.join(JOURNAL_DIR);
-    for dir in part.parent().into_iter().chain([part, journals.as_path()]) {
-        match std::fs::create_dir(dir) {
-            Err(error) if !dir.is_dir() => return Err(error),
-            _ => {}
-        }
-    }
+/// Creates the directory of the journals in a part, and renews its lease.
+pub(super) fn create_journal_dir(part: &Path) -> io::Result<()> {
+    create_part(part)?;
+    ensure_dir(&part.join(JOURNAL_DIR))?;
     renew(part)
 }
 

@@ -20,6 +20,7 @@ use annulus_config::durable;
 use annulus_node::commands::JOURNAL_DIR;
 use serde::{Deserialize, Serialize};
 
+use crate::backup::journal::create_journal_dir;
 use crate::layout::{BACKUP_PREFIX, SNAPSHOT_DIR, dir_name};
 use crate::node::Node;
 use crate::snapshots::linked::remove_tree;
@@ -125,8 +126,8 @@ fn transfer(
     to: &Path,
     add: fn(&Path, &Path) -> io::Result<()>,
 ) -> io::Result<()> {
+    create_journal_dir(to)?;
     let (from, to) = (from.join(JOURNAL_DIR), to.join(JOURNAL_DIR));
-    fs::create_dir_all(&to)?;
     series.file_names().try_for_each(|name| {
         // An interrupted transfer may have left it.
         match fs::remove_file(to.join(name)) {

@@ -15,8 +15,8 @@ use annulus_engine::tables::store::TABLE_DIR;
 use crate::layout::{BACKUP_PREFIX, SNAPSHOT_DIR, dir_name};
 use crate::node::Node;
 
-/// A shard that opens deletes every unknown entry among its tables, unless the name ends like that of a quarantined one.
-const SUFFIX: &str = ".not.damaged";
+/// A shard ignores the directories among its tables.
+const SUFFIX: &str = ".snapshot";
 
 /// The two possible locations of a shard's snapshot.
 pub(crate) struct SnapshotPaths {
@@ -36,6 +36,8 @@ impl SnapshotPaths {
 
     /// Makes the usual path lead to the file system of the tables.
     pub(crate) fn prepare(&self) -> io::Result<()> {
+        // The shard would otherwise create the directory of a drive that has vanished.
+        self.among_tables.with_file_name(".").metadata()?;
         let device = |path: &Path| Some(path.parent()?.metadata().ok()?.dev());
         let devices = device(&self.usual).zip(device(&self.among_tables));
         // Two mounts of one device count too. Linux compares them before it looks for the file, which does not exist.

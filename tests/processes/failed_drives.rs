@@ -366,3 +366,24 @@ fn snapshot_does_not_recreate_a_vanished_drive() {
     assert_ne!(node.cli(&["snapshot", "create", "s"]).code, 0);
     assert!(!dir.path().join("b").exists());
 }
+
+#[test]
+fn linked_tables_of_another_shard_are_refused() {
+    let dir = scratch();
+    let (root, setup) = (dir.path(), on_drives(dir.path(), &["a"]));
+    let node = setup.start();
+    fill(&node, 20);
+    node.terminate();
+    for name in ["0", "1"] {
+        let table = format!("a/shard-00{name}/table");
+        rename(root, &table, name);
+        std::os::unix::fs::symlink(root.join(name), root.join(table)).unwrap();
+    }
+    setup.start().terminate();
+    let swap = || [("0", "x"), ("1", "0"), ("x", "1")].map(|(from, to)| rename(root, from, to));
+    swap();
+    assert!(setup.refusal().stderr.contains("table directory belongs to another"));
+    swap();
+    let _ = annulus([Path::new("inspect"), &root.join("a")]).expect_code(0);
+    assert_eq!(export(&setup.start(), &[]).len(), 20);
+}

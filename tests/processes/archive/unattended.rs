@@ -127,7 +127,10 @@ fn directories_that_are_linked_to_another_file_system_have_backups_and_snapshots
         let _ = node.cli(&["snapshot", "delete", name]).expect_code(0);
     }
     for tables in ["table", "shard/table"] {
-        assert!(fs::read_dir(other.join(tables)).unwrap().all(|it| !it.unwrap().path().is_dir()));
+        for entry in fs::read_dir(other.join(tables)).unwrap().map(Result::unwrap) {
+            let is_marker = entry.file_name().to_string_lossy().starts_with("OWNER-");
+            assert!(is_marker || !entry.path().is_dir(), "{entry:?}");
+        }
     }
 }
 

@@ -367,6 +367,7 @@ impl Services {
                 details.membership = Some(self.membership());
                 details.cpu_percent = Some(self.node.cpu_milli().div_ceil(10));
                 details.recent_p99_us = self.node.monitor().recent_p99_us();
+                details.lacks_connections = self.node.client_slots().are_exhausted();
                 Ok(json!(ClusterStatus::of_one(reply, &details)).to_string().into())
             }
             Command::Repair(query) => {

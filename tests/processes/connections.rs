@@ -96,6 +96,11 @@ fn connection_leak_locks_out_neither_backups_nor_the_operator() {
             connect().is_err_and(|error| error.to_string().contains("too many connections"))
         });
 
+        eventually("status reports the limit", WAIT_TIMEOUT, || {
+            leaked.extend(std::iter::from_fn(leak).take(256));
+            server.cli(&["status"]).text().contains("refuses new clients")
+        });
+
         // Neither silent connections nor forgotten tools use up the reserve.
         let tool = Hello { name: "annulus-cli", shard: 1, ..Hello::default() };
         let _tools = Vec::from_iter((0..30).map(|_| Raw::greeted(server.client, &tool)));

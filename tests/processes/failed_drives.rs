@@ -329,8 +329,9 @@ fn single_node_serves_its_working_drives_and_never_gives_up_the_others() {
     let node = setup.start();
     let on_a = overwrite_readable(&node, KEYS);
     assert!((1..KEYS).contains(&on_a));
-    await_status(&node, "no other node has its keys");
-    for command in ["export --single-replica", "ns create other"] {
+    await_status(&node, "(its volume is not mounted): no other node has its keys");
+    let backup = format!("backup {}", root.join("backups").display());
+    for command in ["export --single-replica", "ns create other", &backup] {
         let line = format!("{command} --timeout 1s --addr {}", node.client);
         eventually(command, TIMEOUT, || annulus(line.split(' ')).stderr.contains(MISSING));
     }

@@ -103,6 +103,10 @@ impl ClusterInfo {
         let replied = status.details.values().filter(|it| it.created_us.is_some());
         let outages: Option<Vec<Outage>> = replied.map(|it| it.faults.outage()).collect();
         let outage = outages.and_then(|all| all.first().copied());
+        let mut drives = status.details.values().flat_map(|it| &it.drives);
+        let lacks_only_replicas = status.nodes.len() == 1
+            && drives.any(|it| it.skip_reason.is_some() && !it.shards.is_empty());
+        let outage = outage.or(lacks_only_replicas.then_some(Outage::MissingDrive));
         let (id, level) = (status.reply.cluster, status.reply.level);
         let archived = status.details.into_values().filter_map(|it| it.archived);
         let archived = archived.map(|(series, sequence)| Position { series, sequence }).collect();

@@ -596,7 +596,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             &self.cx.metrics.borrow(),
             &self.cx.store.stats(),
             admin::ClientGauges {
-                connections: self.connections.sessions.len() as u64,
+                connections: (self.connections.sessions.len()
+                    + self.connections.redis.sessions.len()) as u64,
                 requests_in_flight: in_flight,
                 request_bytes_in_flight: held,
             },

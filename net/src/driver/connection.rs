@@ -5,7 +5,7 @@
 //! is in `connections.rs`.
 
 use std::os::fd::{OwnedFd, RawFd};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use annulus_engine::driver::NETWORK;
 use annulus_engine::model::Instant;
@@ -58,17 +58,31 @@ impl Default for Limits {
 
 /// Counts the clients' connections of all shards of a node.
 #[derive(Debug, Default)]
-pub struct ClientSlots(AtomicUsize);
+pub struct ClientSlots {
+    taken: AtomicUsize,
+    are_exhausted: AtomicBool,
+}
 
 impl ClientSlots {
+    /// Whether the last client found no slot or no descriptor, and none has left since.
+    #[doc(hidden)]
+    pub fn are_exhausted(&self) -> bool {
+        self.are_exhausted.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_exhausted(&self, are_exhausted: bool) {
+        self.are_exhausted.store(are_exhausted, Ordering::Relaxed);
+    }
+
     /// Takes one if fewer than `max` are taken.
     pub(super) fn take(&self, max: usize) -> bool {
         let one_more = |taken: usize| (taken < max).then_some(taken + 1);
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_ok()
+        self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_ok()
     }
 
     pub(super) fn leave(&self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        self.taken.fetch_sub(1, Ordering::Relaxed);
+        self.set_exhausted(false);
     }
 }
 

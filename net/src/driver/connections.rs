@@ -400,9 +400,12 @@ impl Connections {
     /// Adds an accepted connection. `None` when a limit is reached; then it is closed, or admitted later.
     pub(super) fn accept(&mut self, fd: RawFd, listener_kind: ListenerKind) -> Option<ConnId> {
         let is_client = listener_kind != ListenerKind::Peers;
-        if (is_client && fd >= self.limits.descriptors)
-            || !self.take_connection_slot(listener_kind, self.limits.connections)
-        {
+        let is_surplus = (is_client && fd >= self.limits.descriptors)
+            || !self.take_connection_slot(listener_kind, self.limits.connections);
+        if is_client {
+            self.client_slots.set_exhausted(is_surplus);
+        }
+        if is_surplus {
             self.accept_surplus(fd, listener_kind);
             return None;
         }

@@ -127,6 +127,7 @@ pub(crate) fn store_last_writes(node: &Node, timeout: Duration) {
         }
         return;
     }
+    let lacks_shards = node.require_all_drives().is_err();
     let stored = store_within(node, timeout, async move |target| {
         for series in &stopped {
             if series.store(&target).await? {
@@ -136,6 +137,9 @@ pub(crate) fn store_last_writes(node: &Node, timeout: Duration) {
         Err(BackupError::Negative(format!("{target} does not contain this node's archive")))
     });
     match stored {
+        Ok(()) if lacks_shards => {
+            tracing::info!("archived the last writes of this node's working drives")
+        }
         Ok(()) => tracing::info!("archived the last writes of this node"),
         Err(error) => tracing::warn!(
             %error,

@@ -159,9 +159,11 @@ impl Node {
                 all.push(status);
             }
         }
-        all.extend(
-            self.skipped.drives.iter().map(|it| status_of(&it.dir, self.substitutes_for(it), true)),
-        );
+        for drive in &self.skipped.drives {
+            let mut status = status_of(&drive.dir, self.substitutes_for(drive), true);
+            status.skip_reason = Some(drive.reason.to_string());
+            all.push(status);
+        }
         if all.len() > 1 { all } else { Vec::new() }
     }
 

@@ -96,7 +96,12 @@ fn of_node(
     let incomplete = details.filter(|_| faults.contains(Fault::Incomplete));
     let awaited = incomplete
         .and_then(|it| others.clone().find(|other| drives::needs_failed_drive(it, other.1)));
+    let failed_drives = || details.into_iter().flat_map(|it| &it.drives).filter(|it| it.has_failed);
     let shown = faults.iter().filter(|fault| match fault {
+        // The entry of a skipped drive has the exact reason.
+        Fault::DiskFailed => {
+            failed_drives().next().is_none() || failed_drives().any(|it| it.skip_reason.is_none())
+        }
         Fault::Incomplete => !is_stuck && awaited.is_none() && !faults.contains(Fault::DiskFailed),
         // Nothing can be rebuilt on a failed disk.
         Fault::Damaged => !faults.contains(Fault::DiskFailed),
@@ -119,6 +124,12 @@ fn of_node(
         found.push(Attention::new(
             format!("node {id} is not ready, because the archive does not include it yet"),
             "keep the other nodes running meanwhile, or the archive may have a gap",
+        ));
+    }
+    if details.is_some_and(|it| it.lacks_connections) {
+        found.push(Attention::new(
+            format!("node {id} refuses new clients, because it has too many connections"),
+            "find the application that leaks connections, set `idle-timeout`, or raise `connections-max`",
         ));
     }
     match node.state() {

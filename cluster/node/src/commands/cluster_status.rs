@@ -97,6 +97,9 @@ pub struct NodeDetails {
     /// The p99 latency of its requests of the last seconds, in microseconds; absent if there were none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recent_p99_us: Option<u64>,
+    /// It has reached `connections-max`; absent otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_connections: bool,
 }
 
 /// A node's `backup` target, and what the node found there at its last check.

@@ -181,9 +181,9 @@ impl<'a> Quorums<'a> {
             let read_from = if rules.is_linearizable { written } else { &written[..1] };
             let is_readable = read.is_met(read_from, &[], &self.live_dcs);
             // Only a replica proposes a linearizable write, whereas any node can coordinate another one.
-            let coordinators = if rules.is_linearizable { &written[0] } else { &self.nodes };
+            let others = self.nodes.iter().filter(|_| !rules.is_linearizable);
             let is_writable = write.is_met(written, &barred, &self.live_dcs)
-                && coordinators.iter().any(|it| it.can(WRITES | STAMPS));
+                && written[0].iter().chain(others).any(|it| it.can(WRITES | STAMPS));
             // While disks are full, reads still succeed, and deletes free space.
             let here = [self.own_dc];
             let is_served_here = (is_readable && is_writable)

@@ -22,6 +22,9 @@ pub struct DriveStatus {
     /// Whether one of its shards has not received all its data yet; absent otherwise.
     #[serde(default, rename = "incomplete", skip_serializing_if = "std::ops::Not::not")]
     pub is_incomplete: bool,
+    /// Why the node has started without the drive; absent if it has not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skip_reason: Option<String>,
 }
 
 pub(super) fn to_prometheus(text: &mut String, drives: &[DriveStatus]) {

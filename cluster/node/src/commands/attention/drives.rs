@@ -29,6 +29,9 @@ pub(super) fn of_failed<'a>(
                  mount an empty drive in its place and move shard directories to it",
             );
         }
+        let reason = drive.skip_reason.as_ref().map(|it| format!(" ({})", it.escape_debug()));
+        let what =
+            format!("node {id} cannot write to its drive {dir}{}", reason.unwrap_or_default());
         if node
             .membership
             .as_ref()
@@ -36,10 +39,9 @@ pub(super) fn of_failed<'a>(
             && others.clone().next().is_none()
         {
             return Attention::new(
-                format!("node {id} cannot write to its drive {dir}"),
-                "no other node has its keys, so repair or mount the drive. If it is lost, copy the backup target, \
-                 mount an empty drive, start the node once with --accept-loss, and restore from that copy; later \
-                 backups lack the lost keys",
+                what,
+                "no other node has its keys, so repair or mount the drive. If it is lost, mount an empty \
+                 drive, start the node once with --accept-loss, and restore a backup",
             );
         }
         let outlook = match node.faults.contains(Fault::RebuildPending)
@@ -61,7 +63,7 @@ pub(super) fn of_failed<'a>(
         });
         let when = time_to_drain(node, others.clone().map(|(_, other)| other));
         Attention::new(
-            format!("node {id} cannot write to its drive {dir}"),
+            what,
             format!(
                 "{warning}if the drive is broken, run `annulus drain {id} --for 2h`{when}, mount an empty drive in \
                  its place, and start the node{outlook}"

@@ -388,3 +388,44 @@ fn linked_tables_of_another_shard_are_refused() {
     let _ = annulus([Path::new("inspect"), &root.join("a")]).expect_code(0);
     assert_eq!(export(&setup.start(), &[]).len(), 20);
 }
+
+#[test]
+#[ignore = "slow"]
+fn backup_before_a_loss_neither_expires_nor_is_passed_over() {
+    let dir = scratch();
+    let (setup, target) = (on_drives(dir.path(), &["a", "b"]), dir.path().join("backups"));
+    let (node, target) = (setup.start(), target.to_str().unwrap());
+    fill(&node, 30);
+    let whole = node.cli(&["backup", target]).expect_code(0).json();
+    let whole = whole["name"].as_str().unwrap();
+    create_namespace(|| node.cli(&["ns", "create", "later"]));
+    node.terminate();
+    fs::remove_dir_all(dir.path().join("b")).unwrap();
+
+    let node = setup.accepting_loss().start();
+    await_health(&node);
+    assert!(
+        node.cli(&["backup", target])
+            .expect_code(0)
+            .stderr
+            .contains("`default`, `later` may be lost")
+    );
+    eventually("retention keeps the expired backup", TIMEOUT, || {
+        node.cli(&["backup", target, "--keep", "1s"]).stderr.contains("the later archive are kept")
+    });
+    let restore = |more: &[&str]| node.cli(&[&["restore", target], more].concat());
+    assert!(
+        restore(&["--ns", "default=old"])
+            .expect_code(2)
+            .stderr
+            .contains(&format!("`--backup {whole}`"))
+    );
+    assert_eq!(
+        restore(&["--ns", "default=old", "--backup", whole]).expect_code(0).json()["keys"],
+        30
+    );
+
+    let _ = annulus(["backup", "delete", target, "--backup", whole]).expect_code(0);
+    let _ = restore(&["--ns", "default=new"]).expect_code(0);
+    assert!(!node.cli(&["backup", target]).expect_code(0).stderr.contains("lost"));
+}

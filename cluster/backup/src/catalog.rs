@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::{Directories, micros, monotonic_now, short_id};
 use super::interval::Position;
-use super::manifest::{self, BACKUPS, Backup, Entry};
+use super::manifest::{self, BACKUPS, Backup, Entry, Loss};
 use super::target::Target;
 use super::user_history::UserRecorder;
 use super::{BackupError, Result};
@@ -46,6 +46,8 @@ pub struct Summary {
     /// See [`Backup::incomplete_namespaces`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) incomplete: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) losses: Vec<Loss>,
     /// When this process first read it.
     #[serde(skip, default = "monotonic_now")]
     pub(super) seen: Instant,
@@ -74,6 +76,7 @@ impl Summary {
             positions: backup.interval.iter().flat_map(|it| it.continuable_positions()).collect(),
             is_legacy: backup.interval.is_none(),
             incomplete: backup.incomplete_namespaces(),
+            losses: backup.losses.clone(),
             seen: monotonic_now(),
         }
     }

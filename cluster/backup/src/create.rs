@@ -22,7 +22,7 @@ use super::reuse::{Reuse, SCRUB_BYTES_MIN};
 use super::session::{Leases, release};
 use super::snapshots::{Format, RESTART_TIMEOUT, SnapshotPlan, make};
 use super::target::Target;
-use super::{BackupError, Connector, Result, archive, marker, retention};
+use super::{BackupError, Connector, Result, archive, loss, marker, retention};
 
 /// What is wanted.
 #[derive(Clone, Debug, Default)]
@@ -120,6 +120,10 @@ async fn back_up(
             Vec::from_iter(listing.of_cluster(&cluster.id).filter(|it| it.begun_us >= since_us));
         let last_complete = own.iter().rposition(|it| it.is_complete()).unwrap_or(0);
         check_lost_disks(&backup, &own[last_complete..], &cluster)?;
+        backup.losses = loss::find(target, &backup, &own).await?;
+        for loss in &backup.losses {
+            session.notice(&format!("warning: {}, which is kept until you delete it", loss.describe()));
+        }
         let mut damaged = cluster.damaged.clone();
 damaged.retain(|node| !backup.missing_nodes.contains(node));
 if !damaged.is_empty() && !backup.missing_nodes.is_empty() {

@@ -69,6 +69,7 @@ mod loading;
 mod local;
 mod location;
 mod lock;
+mod loss;
 #[doc(hidden)]
 pub mod manifest;
 #[doc(hidden)]

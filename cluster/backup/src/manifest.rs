@@ -72,6 +72,27 @@ pub struct Backup {
     /// Only if the shards could not be stopped at the same time: their cuts lie within this many milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spread_ms: Option<u64>,
+    /// Earlier releases ignore them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) losses: Vec<Loss>,
+}
+
+/// Keys that an earlier backup contains, and the cluster has lost (`loss.rs`).
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Loss {
+    /// The name of the last backup with those keys.
+    pub(super) backup: String,
+    pub(super) namespaces: Vec<String>,
+}
+
+impl Loss {
+    pub(super) fn describe(&self) -> String {
+        format!(
+            "keys of `{}` may be lost, because all their drives were replaced after the backup {}",
+            self.namespaces.join("`, `"),
+            self.backup
+        )
+    }
 }
 
 /// A link in the chain of the archive.
@@ -141,6 +162,7 @@ impl Backup {
             link: None,
             interval: None,
             spread_ms: None,
+            losses: Vec::new(),
         }
     }
 

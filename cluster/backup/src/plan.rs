@@ -15,7 +15,7 @@ use super::chain::{self, Chain};
 use super::cluster::{ClusterInfo, short_id};
 use super::history::StoredNamespace;
 use super::interval::{Interval, Position};
-use super::manifest::{self, Backup, format_time};
+use super::manifest::{self, Backup, Loss, format_time};
 use super::nodes::name_nodes;
 use super::selection::{Point, Refusal, Selection, is_ambiguous, reaches, select};
 use super::target::Target;
@@ -40,6 +40,10 @@ impl RestoreOptions {
         namespaces: Vec<(String, String)>,
     ) -> RestoreOptions {
         RestoreOptions { backup, point, namespaces }
+    }
+
+    fn includes(&self, namespace: &str) -> bool {
+        self.namespaces.is_empty() || self.namespaces.iter().any(|it| it.0 == namespace)
     }
 }
 
@@ -135,6 +139,33 @@ pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
     plan_found(target, backup, None, options).await
 }
 
+/// Refuses to choose the newest backup if only an older one may have some of the wanted keys.
+async fn check_losses(target: &Target, newest: &Backup, options: &RestoreOptions) -> Result<()> {
+    let is_wanted = |loss: &&Loss| loss.namespaces.iter().any(|name| options.includes(name));
+    for loss in newest.losses.iter().rev().filter(is_wanted) {
+        let before = match catalog::find(target, Some(&loss.backup)).await {
+            Err(BackupError::Negative(_)) => continue,
+            found => found?,
+        };
+        let until_us =
+            chain::reach(target, &before).await?.filter(|it| follows_in_ms(*it, &before));
+        let at = until_us.map(|it| format!(" --at {}", format_time(it))).unwrap_or_default();
+        return Err(BackupError::Usage(format!(
+            "cannot choose a backup: {}. For the last state before the loss, use `--backup {}{at}`. For the newest \
+             backup, which may lack those keys, add `--backup {}`",
+            loss.describe(),
+            before.name,
+            newest.name
+        )));
+    }
+    Ok(())
+}
+
+/// Whether a time still follows the backup when it is printed in milliseconds.
+fn follows_in_ms(time_us: u64, backup: &Backup) -> bool {
+    time_us > backup.wall().0 + 1000
+}
+
 /// Plans a restore into the cluster that `connector` reaches. If that cluster has archived more than the target
 /// contains, the latest state is refused.
 pub(super) async fn plan_for(
@@ -149,6 +180,9 @@ pub(super) async fn plan_for(
         Point::Backup | Point::Time(_) => None,
     };
     let plan = plan(target, options).await?;
+    if options.backup.is_none() && !matches!(options.point, Point::Time(_)) {
+        check_losses(target, &plan.backup, options).await?;
+    }
     let (Some(cluster), Writes::Journals(chain, _), Some(base), false) =
         (cluster, &plan.writes, &plan.backup.interval, plan.ends_at_gap)
     else {
@@ -170,9 +204,7 @@ pub(super) async fn plan_for(
 /// Refuses to add archived writes to a backup that is incomplete for one of the wanted namespaces.
 fn check_complete(backup: &Backup, options: &RestoreOptions) -> Result<()> {
     let incomplete = backup.incomplete_namespaces();
-    let is_wanted = |name: &String| {
-        options.namespaces.is_empty() || options.namespaces.iter().any(|it| it.0 == *name)
-    };
+    let is_wanted = |name: &String| options.includes(name);
     match backup.incompleteness() {
         Some(what) if options.point != Point::Backup && incomplete.iter().any(is_wanted) => {
             Err(BackupError::Negative(format!(
@@ -459,8 +491,7 @@ fn explain(
     let is_before =
         |time_us: &u64| !matches!(point, Point::Time(wanted_us) if *time_us >= wanted_us);
     let until_us = usable.iter().rev().filter_map(Interval::complete_us).find(is_before);
-    // The time is printed in milliseconds, and must still follow the backup.
-    let until_us = until_us.filter(|it| *it > backup.wall().0 + 1000);
+    let until_us = until_us.filter(|it| follows_in_ms(*it, backup));
     let advice = match absent_namespace(backup, usable, until_us, options) {
         None => format!("is restored with {}", restore_advice(backup, until_us)),
         Some(name) => {

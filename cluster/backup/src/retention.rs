@@ -87,6 +87,16 @@ pub(super) async fn apply(
     let (mut old_backups, mut oldest_moment) = (Vec::new(), newest.moment);
     let mut pending = Pending::load(target, cluster).await?;
     let mut removal = Removal::default();
+    for loss in &newest.losses {
+        let index = own.iter().position(|it| it.entry.name == loss.backup);
+        if index.is_some_and(|index| std::mem::take(&mut expired[index])) {
+            removal.warning = Some(format!(
+                "{}, so that backup and the later archive are kept. Restore what you need, and then delete it with \
+                 `annulus backup delete`",
+                loss.describe()
+            ));
+        }
+    }
     // A damaged backup stays, together with its archive.
     for (entry, _) in &listing.damaged {
         removal.damage.note(target, entry).await?;

@@ -19,7 +19,7 @@ from pathlib import Path
 from . import changes, runner, sources
 from .release import SOAK_S, Progress, long_steps, soak_step
 from .runner import Outcome, Result, RunError, Step
-from .steps import BUILD, QUICK, RELEASE_ONLY, STEPS, VM, YCSB
+from .steps import BUILD, QUICK, RELEASE_ONLY, STEPS
 
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or "target")
 LOGS = TARGET / "ci"
@@ -39,7 +39,7 @@ def main() -> int:
         if arguments.list:
             print("".join(f"{step.name:20} {step.command}\n" for step in steps), end="")
             if arguments.tier == "release":
-                print("then the VM, YCSB, seeds for each scenario, new property test cases, and each fuzz target")
+                print("then seeds for each scenario, new property test cases, and each fuzz target")
             return 0
         with Run() as run:
             return 0 if (run.release(steps) if arguments.tier == "release" else run.steps(steps)) else 1
@@ -68,8 +68,8 @@ def parse() -> argparse.Namespace:
     tiers.add_parser("quick", help="formatting, Clippy, the tidy test and the unit tests")
     changed = tiers.add_parser("changed", help="the lints and suites that test the changed paths")
     changed.add_argument("base", nargs="?", help="the commit to compare with [default: origin/main, or else main]")
-    only = tiers.add_parser("only", help="the named steps of the full run, the VM or YCSB")
-    only.add_argument("names", nargs="+", metavar="STEP", choices=[step.name for step in (*STEPS, VM, YCSB)])
+    only = tiers.add_parser("only", help="the named steps of the full run or of a release")
+    only.add_argument("names", nargs="+", metavar="STEP", choices=[step.name for step in (*STEPS, *RELEASE_ONLY)])
     release = tiers.add_parser("release", help="all checks, a VM, a soak test, new seeds and fuzzing; resumes")
     release.add_argument("--soak", type=int, default=SOAK_S, metavar="SECONDS", help=f"[default: {SOAK_S}]")
     for command in parser, *tiers.choices.values():
@@ -80,7 +80,7 @@ def parse() -> argparse.Namespace:
 def steps_of(arguments: argparse.Namespace) -> list[Step]:
     steps = list(QUICK if arguments.tier == "quick" else STEPS)
     if arguments.tier == "only":
-        steps = [step for step in (*STEPS, VM, YCSB) if step.name in arguments.names]
+        steps = [step for step in (*STEPS, *RELEASE_ONLY) if step.name in arguments.names]
     elif arguments.tier == "release":
         # That step only warns. The batches of seeds replace it.
         steps = [step for step in (*STEPS, *RELEASE_ONLY) if step.name != "new-seeds"]

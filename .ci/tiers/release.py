@@ -12,7 +12,6 @@ from pathlib import Path
 
 from . import sources
 from .runner import Lane, RunError, Step
-from .steps import VM, YCSB
 
 NEW_SEEDS = 1000
 # An interruption loses at most one step.
@@ -78,4 +77,4 @@ def long_steps(scenarios: str, first_seed: int) -> list[Step]:
     if not (steps and targets):
         raise RunError("found no scenarios or no fuzz targets; check `swarm --list` and tests/fuzz/fuzz_targets")
     steps.append(Step("properties", Lane.MAIN, f"PROPTEST_RNG_SEED={first_seed} cargo test --workspace --lib"))
-    return [VM, YCSB, *steps] + [Step(f"fuzz-{target}", Lane.MAIN, f"fuzz {target} {FUZZ_S}") for target in targets]
+    return steps + [Step(f"fuzz-{target}", Lane.MAIN, f"fuzz {target} {FUZZ_S}") for target in targets]

@@ -160,11 +160,12 @@ STEPS = (
     Step("new-seeds", Lane.IDLE, "sample_new_seeds", ("tests/swarm.sh", "tests/src/bin/swarm.rs")),
 )
 
-# Too slow for the full run, because the VM may have to be emulated.
-VM = Step("vm", Lane.MAIN, 'tests/vm/run.sh "$built"')
-RELEASE_ONLY = (client_suite("frameworks"),)
-
-YCSB = Step("ycsb", Lane.MAIN, 'bench/ycsb/check.sh "$built/annulus"')
+# Too slow for the full run. The VM may have to be emulated.
+RELEASE_ONLY = (
+    client_suite("frameworks"),
+    Step("vm", Lane.MAIN, 'tests/vm/run.sh "$built"'),
+    Step("ycsb", Lane.MAIN, 'bench/ycsb/check.sh "$built/annulus"'),
+)
 
 QUICK = (
     *(step for step in STEPS if step.name in ("format", "clippy", "tidy")),

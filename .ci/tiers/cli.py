@@ -25,6 +25,7 @@ TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or "target")
 LOGS = TARGET / "ci"
 # The lines of a log that the summary repeats.
 NOTABLE = re.compile(r"^(?:.*\*\*\* (?:SKIPPED|WARNING)|FAILED: |test \S+ \.\.\. FAILED).*", re.MULTILINE)
+PANIC = re.compile(r"^thread .* panicked at .*\n.{0,300}", re.MULTILINE)
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 
@@ -120,7 +121,7 @@ class Run:
         for result in sorted(self.results, key=lambda it: it.outcome is not Outcome.PASSED):
             print(result, *NOTABLE.findall(result.output)[:20], sep="\n    ")
             if result.outcome is not Outcome.PASSED:
-                print(f"    see {LOGS / result.step.name}.log")
+                print(*PANIC.findall(result.output)[:8], f"    see {LOGS / result.step.name}.log", sep="\n")
         if missing := self.planned - self.resumed - len(self.results):
             print(f"Steps that did not run to their end: {missing}")
         if edited := self.watch.edited():

@@ -63,12 +63,17 @@ fn full_disk_refuses_new_data_serves_the_rest_and_recovers() {
             left -= left.min(piece.len());
         }
     };
-    let free = || {
-        let stats = server.stats();
-        stats["disk_free_bytes"].as_u64().map_or(0, |free| usize::try_from(free).unwrap())
-    };
-    eventually("free space is known", Duration::from_secs(5), || free() > 0);
-    let before = free();
+    // The server's own figure can be from before its latest files, which would leave less than the reserve.
+    let df = Command::new("stat")
+        .args(["-f", "-c", "%a %S"])
+        .arg(seen_from_here(&server, "data"))
+        .output()
+        .unwrap();
+    let before: usize = String::from_utf8(df.stdout)
+        .unwrap()
+        .split_whitespace()
+        .map(|it| it.parse::<usize>().unwrap())
+        .product();
     fill(before - (9 << 20), "somebody-elses");
     let (mut refused, mut requested) = (None, 1_000);
     eventually("new data is refused", Duration::from_secs(20), || {
@@ -113,7 +118,8 @@ fn full_disk_refuses_new_data_serves_the_rest_and_recovers() {
             keys.delete(&number.to_le_bytes()).is_ok()
         });
     }
-    let logged = server.await_log("the disk is full").matches("the disk is full").count();
+    let message = "full: new data is refused";
+    let logged = server.await_log(message).matches(message).count();
     assert!((1..=4).contains(&logged), "{logged} lines for so few changes: {}", server.stderr());
     // Space returns, and normal operation resumes.
     std::fs::remove_file(seen_from_here(&server, "to-the-last-byte")).unwrap();

@@ -402,7 +402,8 @@ fn backup_before_a_loss_neither_expires_nor_is_passed_over() {
     node.terminate();
     fs::remove_dir_all(dir.path().join("b")).unwrap();
 
-    let node = setup.accepting_loss().start();
+    let setup = setup.accepting_loss();
+    let node = setup.start();
     await_health(&node);
     assert!(
         node.cli(&["backup", target])
@@ -428,4 +429,11 @@ fn backup_before_a_loss_neither_expires_nor_is_passed_over() {
     let _ = annulus(["backup", "delete", target, "--backup", whole]).expect_code(0);
     let _ = restore(&["--ns", "default=new"]).expect_code(0);
     assert!(!node.cli(&["backup", target]).expect_code(0).stderr.contains("lost"));
+
+    // The node keeps its target when it loses its last original drive.
+    node.terminate();
+    fs::remove_dir_all(dir.path().join("a")).unwrap();
+    let node = setup.start();
+    await_health(&node);
+    assert!(node.cli(&["backup", target]).expect_code(0).stderr.contains("may be lost"));
 }

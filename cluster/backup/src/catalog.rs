@@ -61,6 +61,9 @@ impl Summary {
             let named = entry.started_at().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
             backup.wall().0.max(named.map_or(0, micros).saturating_sub(EPOCH_UNIX_MICROS))
         });
+        let created_us = backup.created_us();
+        let shards = backup.shards.iter().map(|it| (it.node, it.created));
+        let younger_us = shards.filter(|(node, at)| *at > created_us[node]).collect();
         Summary {
             entry,
             cluster: backup.cluster.clone(),
@@ -69,7 +72,8 @@ impl Summary {
             begun_us,
             bytes: backup.bytes(),
             directories: Directories {
-                created_us: backup.created_us(),
+                created_us,
+                younger_us,
                 is_standalone: backup.is_standalone,
             },
             missing_nodes: backup.missing_nodes.clone(),

@@ -2,7 +2,7 @@
 //!
 //! Invariant: names, ages and the schedule of backups never depend on the wall clock of the host that runs the command.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use annulus_engine::model::WallMicros;
@@ -95,7 +95,11 @@ impl ClusterInfo {
         let scheduler = choose_scheduler(&status.nodes, &backups);
         let created_us = status.details.iter().filter_map(|(id, it)| Some((*id, it.created_us?)));
         let is_standalone = status.details.values().any(|it| it.is_standalone);
-        let directories = Directories { created_us: created_us.collect(), is_standalone };
+        let directories = Directories {
+            created_us: created_us.collect(),
+            younger_us: BTreeSet::new(),
+            is_standalone,
+        };
         let has_majority = 2 * directories.created_us.len() > status.nodes.len();
         let rebuilding = rebuilding_shards(&status);
         let damaged = status.details.iter().filter(|(_, it)| it.faults.contains(Fault::Damaged));
@@ -206,6 +210,9 @@ async fn report_outdated(connector: &Connector) {
 pub(super) struct Directories {
     /// When each node created its data directory, by ID.
     pub(super) created_us: BTreeMap<u32, u64>,
+    /// In a backup, the nodes and the times of younger drives. One of them is the oldest once the original is lost.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) younger_us: BTreeSet<(u32, u64)>,
     /// The only node is a copy that was opened with `serve --standalone`. It keeps the creation time of
     /// the original.
     pub(super) is_standalone: bool,
@@ -221,8 +228,10 @@ impl Directories {
         }
         // A cluster that is bootstrapped from a list of members has the same ID each time. It is
         // recognized by having none of the directories, although nodes that join get greater IDs.
-        let (earlier, now) = (&earlier.created_us, &self.created_us);
-        let is_kept = |(id, created_us)| earlier.get(id) == Some(created_us);
+        let (younger, earlier, now) = (&earlier.younger_us, &earlier.created_us, &self.created_us);
+        let is_kept = |(id, created_us): (&u32, &u64)| {
+            earlier.get(id) == Some(created_us) || younger.contains(&(*id, *created_us))
+        };
         let ids = now.keys().next().zip(earlier.keys().next_back());
         ids.is_some_and(|(lowest, earlier_highest)| lowest <= earlier_highest)
             && !now.iter().any(is_kept)
@@ -262,7 +271,11 @@ mod tests {
     use super::*;
 
     fn directories(created_us: &[(u32, u64)], is_standalone: bool) -> Directories {
-        Directories { created_us: created_us.iter().copied().collect(), is_standalone }
+        Directories {
+            created_us: created_us.iter().copied().collect(),
+            younger_us: BTreeSet::new(),
+            is_standalone,
+        }
     }
 
     #[test]

@@ -167,7 +167,8 @@ async fn store_next(
     }
     if is_complete
         && position.sequence % STEPS_PER_SWEEP == 0
-        && let Err(error) = stops::sweep(target, &cluster.id, &position, moment).await
+        && let Err(error) =
+            stops::sweep(target, &cluster.id, &position, gap_end.position.sequence, moment).await
     {
         tracing::info!(%error, "cannot delete the obsolete journals of stopped nodes");
     }

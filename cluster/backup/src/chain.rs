@@ -34,6 +34,8 @@ pub(super) struct Chain {
     pub(super) has_lost_end: bool,
     /// Whether stopped nodes have stored later writes than the chain has, but too few nodes to extend it.
     pub(super) has_unused_stops: bool,
+    /// Whether the last interval consists of stops, and has taken the place of a gap.
+    pub(super) has_replaced_gap: bool,
 }
 
 impl Chain {
@@ -173,6 +175,22 @@ impl Chain {
         Ok(())
     }
 
+    /// See [`stops::end_at_gap`].
+    pub(super) async fn end_at_gap(
+        &mut self,
+        target: &Target,
+        backup: &Backup,
+        gap: usize,
+    ) -> Result<bool> {
+        let Some(base) = backup.interval.as_ref().filter(|_| gap < self.intervals.len()) else {
+            return Ok(false);
+        };
+        let (stops, _) = stops::load_all(target, backup, &[], backup.moment).await?;
+        self.has_replaced_gap =
+            stops::end_at_gap(&mut self.documents, &mut self.intervals, base, stops, gap);
+        Ok(self.has_replaced_gap)
+    }
+
     /// The journals that may continue the chain after the backup `base`.
     pub(super) fn next_positions(&self, base: &Interval) -> Vec<Position> {
         match self.intervals.last() {
@@ -253,7 +271,9 @@ pub async fn reach(target: &Target, backup: &Backup) -> Result<Option<u64>> {
         document.shards = Vec::new();
         interval.nodes.is_empty() || interval.check(&document.namespaces).is_err()
     };
-    let chain = Chain::load(target, backup, is_gap).await?;
+    let mut chain = Chain::load(target, backup, is_gap).await?;
+    let gap = complete_intervals(base, &chain.intervals).len();
+    chain.end_at_gap(target, backup, gap).await?;
     let complete = complete_intervals(base, &chain.intervals);
     Ok(complete.iter().rev().find_map(Interval::complete_us).filter(|it| *it >= backup.wall().0))
 }

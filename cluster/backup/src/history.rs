@@ -68,6 +68,10 @@ impl Change {
         self.removed.is_empty() && self.added.is_empty()
     }
 
+    pub(super) fn removes_any(&self) -> bool {
+        !self.removed.is_empty()
+    }
+
     fn apply(&self, namespaces: &mut Namespaces) {
         self.removed.iter().for_each(|id| drop(namespaces.remove(id)));
         namespaces.extend(self.added.iter().map(|it| (it.id, it.clone())));

@@ -372,6 +372,14 @@ async fn plan_from(
         }
     };
     check_complete(&backup, options).map_err(UnusableBackup::TryOlder)?;
+    if let (Point::Time(_), Err(refusal)) =
+        (point, select_complete(base, &chain.intervals, options)?.map(drop))
+    {
+        let refusal = use_stops(target, &backup, &mut chain, options, refusal).await?;
+        if select_complete(base, &chain.intervals, options)?.is_err() {
+            return Err(explain(&refusal, &backup, &chain, options));
+        }
+    }
     let mut count = chain.intervals.len();
     if point == Point::Latest {
         // The archive of a cluster that was lost node by node ends with incomplete documents.
@@ -388,6 +396,7 @@ async fn plan_from(
             || chain.has_lost_end
             || chain.is_followed(target, &backup.cluster, |_| true).await?
         {
+            let refusal = use_stops(target, &backup, &mut chain, options, refusal).await?;
             return Err(explain(&refusal, &backup, &chain, options));
         }
     }
@@ -410,6 +419,36 @@ async fn plan_from(
         missing_nodes,
         ends_at_gap,
     })
+}
+
+/// Ends the chain with the last writes of stopped nodes, if they precede its first gap. Returns why it goes no further.
+async fn use_stops(
+    target: &Target,
+    backup: &Backup,
+    chain: &mut Chain,
+    options: &RestoreOptions,
+    refusal: Refusal,
+) -> Result<Refusal> {
+    let gap = before_first_gap(backup, &chain.intervals, options).len();
+    Ok(match (chain.end_at_gap(target, backup, gap).await?, refusal) {
+        (true, Refusal::Gap(_, cause)) => Refusal::Gap(chain.intervals.len(), cause),
+        (_, refusal) => refusal,
+    })
+}
+
+/// The first intervals that are complete for the wanted namespaces.
+fn before_first_gap<'a>(
+    backup: &Backup,
+    mut later: &'a [Interval],
+    options: &RestoreOptions,
+) -> &'a [Interval] {
+    let latest = RestoreOptions { point: Point::Latest, ..options.clone() };
+    while let Some(base) = &backup.interval
+        && let Ok(Err(Refusal::Gap(index, _))) = select_complete(base, later, &latest)
+    {
+        later = &later[..index];
+    }
+    later
 }
 
 type CompleteSelection<'a> = (Selection<'a>, Vec<(StoredNamespace, String)>);
@@ -476,18 +515,13 @@ fn explain(
     options: &RestoreOptions,
 ) -> UnusableBackup {
     let point = options.point;
-    let mut usable = match refusal {
+    let usable = match refusal {
         Refusal::BackupIsLater => return UnusableBackup::IsLater,
         Refusal::Gap(index, _) => &chain.intervals[..*index],
         Refusal::ArchiveEnds | Refusal::ClockInDoubt => &chain.intervals[..],
     };
     // The refusal may hide an earlier gap.
-    let latest = RestoreOptions { point: Point::Latest, ..options.clone() };
-    while let Some(base) = &backup.interval
-        && let Ok(Err(Refusal::Gap(index, _))) = select_complete(base, usable, &latest)
-    {
-        usable = &usable[..index];
-    }
+    let usable = before_first_gap(backup, usable, options);
     let is_before =
         |time_us: &u64| !matches!(point, Point::Time(wanted_us) if *time_us >= wanted_us);
     let until_us = usable.iter().rev().filter_map(Interval::complete_us).find(is_before);
@@ -529,5 +563,9 @@ fn explain(
          shows all backups"
     ));
     let reached_us = until_us.unwrap_or(backup.wall().0);
-    UnusableBackup::EndsEarly { error, reached_us, is_final: !usable.is_empty() }
+    UnusableBackup::EndsEarly {
+        error,
+        reached_us,
+        is_final: usable.len() > usize::from(chain.has_replaced_gap),
+    }
 }

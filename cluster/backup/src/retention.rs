@@ -189,8 +189,8 @@ pub(super) async fn discard(
     Ok((removal.objects, removal.damage.warning(target).or(removal.warning)))
 }
 
-/// A lower bound of the moment of a backup whose document cannot be read.
-fn earliest_moment(entry: &Entry) -> u64 {
+/// A lower bound of the moment of a backup, without reading its document.
+pub(super) fn earliest_moment(entry: &Entry) -> u64 {
     let named = entry.started_at().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     let unix_us = named.map_or(0, |named| micros(named.saturating_sub(NAME_LEAD_MAX)));
     Timestamp::new(WallMicros(unix_us.saturating_sub(EPOCH_UNIX_MICROS)), 0).0

@@ -13,7 +13,7 @@
 //! lack later writes.
 //!
 //! Invariant: a stop only adds a copy. The node keeps its journals, and the archive takes them after the restart as
-//! usual. Stops are used only where they make the end of the archive complete, and earlier releases ignore them.
+//! usual. Stops are used only where they extend the archive at its end or at a gap. Earlier releases ignore them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
@@ -27,10 +27,11 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::coverage::MissingShards;
 use super::heads::{self, Head};
-use super::history::{StoredNamespace, add_quorum, combine};
+use super::history::{Change, StoredNamespace, add_quorum, combine};
 use super::interval::{Interval, NodeReport, Position, Times};
-use super::manifest::{Backup, StoredFile, StoredShard, list, load, load_intact};
+use super::manifest::{BACKUPS, Backup, StoredFile, StoredShard, list, load, load_intact};
 use super::recorder::{Rotated, Suspended};
+use super::retention::earliest_moment;
 use super::target::Target;
 use super::{BackupError, Result};
 
@@ -220,17 +221,23 @@ pub(super) async fn find_loss(
     Ok(orphan.map(|it| missing(format!("no document describes {}", it.path))))
 }
 
-/// Deletes the stops that the archive has passed. Its step at `position` has no gap, and ended at `moment`.
+/// Deletes the stops that the archive has passed. Its step at `position` ended at `moment`, and it has no gap
+/// from the journal `unbroken_from` on. An earlier stop may have the last writes before a gap, and expires with the backups.
 pub(super) async fn sweep(
     target: &Target,
     cluster: &str,
     position: &Position,
+    unbroken_from: u64,
     moment: u64,
 ) -> Result<()> {
+    let oldest_moment = list(target, BACKUPS).await?.first().map_or(moment, earliest_moment);
     for entry in list(target, STOPS).await? {
         let Some(stop) = load_intact(target, &entry).await? else { continue };
         let is_passed = stop.interval.as_ref().map_or(stop.moment < moment, |it| {
-            it.position.series != position.series || it.position.sequence < position.sequence
+            let is_archived = it.position.series == position.series && it.first >= unbroken_from;
+            let has_ended =
+                it.position.series != position.series || it.position.sequence < position.sequence;
+            has_ended && (is_archived || stop.moment < oldest_moment)
         });
         if stop.cluster != cluster || !is_passed {
             continue;
@@ -266,13 +273,52 @@ pub(super) fn complete(
     else {
         return false;
     };
+    replace_end(documents, intervals, cut, interval, &used);
+    true
+}
+
+/// Ends a chain with the stops that were stored before its interval `gap` became a gap, as when the stopped nodes
+/// returned without a drive. Returns false, and changes nothing, if there are none.
+pub(super) fn end_at_gap(
+    documents: &mut Vec<Backup>,
+    intervals: &mut Vec<Interval>,
+    base: &Interval,
+    mut stops: Vec<Backup>,
+    gap: usize,
+) -> bool {
+    stops.retain(|stop| stop.interval.is_some());
+    let (kept, later) = intervals.split_at(gap);
+    // Each attempt sees the target as it was just after one of the stops.
+    let found = (1..=stops.len()).rev().find_map(|count| {
+        let stops = &stops[..count];
+        let open = stops.last()?.interval.as_ref()?.position.sequence;
+        let stored = later.partition_point(|it| it.position.sequence < open);
+        [stored, 0]
+            .into_iter()
+            .filter_map(|end| Some((end, join(base, (kept, &later[..end]), stops)?)))
+            // The times of a joined interval hold only for the namespaces at its end.
+            .find(|(_, (interval, _))| !interval.history.iter().any(Change::removes_any))
+    });
+    let Some((end, (interval, used))) = found else { return false };
+    documents.truncate(gap + end);
+    replace_end(documents, intervals, gap, interval, &used);
+    true
+}
+
+/// Replaces the documents from `cut` on by one that also contains the stops.
+fn replace_end(
+    documents: &mut Vec<Backup>,
+    intervals: &mut Vec<Interval>,
+    cut: usize,
+    interval: Interval,
+    stops: &[&Backup],
+) {
     let mut document = Backup::new(STOPS.to_owned());
     document.shards.extend(documents.drain(cut..).flat_map(|it| it.shards));
-    document.shards.extend(used.into_iter().flat_map(|it| it.shards.iter().cloned()));
+    document.shards.extend(stops.iter().flat_map(|it| it.shards.iter().cloned()));
     documents.push(document);
     intervals.truncate(cut);
     intervals.push(interval);
-    true
 }
 
 /// One interval in place of `joined` that also contains the stops, and the stops that it uses. `None` unless it is

@@ -170,3 +170,26 @@ fn running_backup_of_another_node_is_no_failure() {
     node.await_log("a backup was made");
     assert!(!node.stderr().contains("backup failed"), "{}", node.stderr());
 }
+
+#[test]
+#[ignore = "slow"]
+fn last_writes_of_a_stopped_node_stay_restorable_after_it_loses_a_drive() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let setup = crate::drives::on_drives(dir.path(), &["a", "b"])
+        .with("backup", text(&target))
+        .with("backup-archive", "true");
+    let node = setup.start();
+    node.await_log("a backup was made");
+    crate::drives::fill(&node, 30);
+    node.terminate();
+    fs::remove_dir_all(dir.path().join("b")).unwrap();
+
+    let node = setup.accepting_loss().start();
+    node.await_log("a backup was made");
+    let restore = ["restore", text(&target), "--ns", "default=copy"];
+    let refusal = node.cli(&restore).expect_code(2).stderr;
+    let advice = refusal.split('`').find(|it| it.starts_with("--backup")).unwrap();
+    let restored = node.cli(&Vec::from_iter(restore.into_iter().chain(advice.split(' '))));
+    assert_eq!(restored.expect_code(0).json()["keys"], 30, "{refusal}");
+}

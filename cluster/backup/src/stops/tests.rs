@@ -5,8 +5,8 @@ use annulus_node::metadata::namespaces::Settings;
 use indicatif::ProgressBar;
 
 use super::*;
-use crate::history::{Change, Quorum};
-use crate::manifest::{ARCHIVE, BACKUPS, format_time};
+use crate::history::Quorum;
+use crate::manifest::{ARCHIVE, format_time};
 use crate::plan::{RestoreOptions, plan};
 use crate::recorder::{OpenArchive, ShardReport, SuspendedJournal};
 use crate::selection::Point;
@@ -217,7 +217,7 @@ fn stops_are_deleted_once_the_archive_has_passed_them() {
         fixture.stop(2, 4, 32).await;
         fixture.stop_without_journal(3, 13).await;
         let position = Position::new(SERIES.to_owned(), 3);
-        sweep(&fixture.target, &fixture.backup.cluster, &position, moment(30)).await.unwrap();
+        sweep(&fixture.target, &fixture.backup.cluster, &position, 1, moment(30)).await.unwrap();
         for dir in [STOPS, "tails"] {
             let left = fixture.target.list(dir).await.unwrap();
             assert!(left.len() == 1 && left[0].path.contains("-n2"), "{dir}");
@@ -253,5 +253,38 @@ fn files_of_later_steps_reveal_missing_documents_of_an_earlier_release() {
         assert_eq!(fixture.latest().await, Ok(time(10)), "step 2 may be under way");
         fixture.target.put("tails/archive-1-3/n1-s0/a.gz", vec![1]).await.unwrap();
         fixture.assert_end_is_missing().await;
+    });
+}
+
+#[test]
+fn stops_stay_restorable_when_the_archive_continues_with_a_gap() {
+    run(async {
+        let fixture = Fixture::new(&[&ALL]).await;
+        let (target, backup) = (&fixture.target, &fixture.backup);
+        fixture.stop(1, 2, 12).await;
+        fixture.stop(2, 2, 14).await;
+        for (sequence, nodes) in [(2, &[][..]), (3, &ALL), (4, &ALL)] {
+            let (position, ended) = (Position::new(SERIES.to_owned(), sequence), 10 * sequence);
+            let step =
+                document(format!("{:016x}", moment(ended)), position, nodes, (ended - 10, ended));
+            heads::store(target, ARCHIVE, heads::ARCHIVE_HEAD, &step).await.unwrap();
+        }
+        // The sweep judges the age of a backup by its name.
+        let old = Backup::new("2024-01-02T00-00-00Z".to_owned());
+        old.store(target, BACKUPS).await.unwrap();
+        let position = Position::new(SERIES.to_owned(), 4);
+        sweep(target, &backup.cluster, &position, 3, moment(40)).await.unwrap();
+        target.delete(&list(target, BACKUPS).await.unwrap()[0].path).await.unwrap();
+        fixture.stop(1, 5, 42).await;
+
+        assert_eq!(crate::chain::reach(target, backup).await, Ok(Some(time(12))));
+        let refusal = fixture.latest().await.unwrap_err().to_string();
+        assert!(refusal.contains(&format!("`--at {}`", format_time(time(12)))), "{refusal}");
+        for (second, is_restored) in [(12, true), (13, false), (35, false)] {
+            let options = RestoreOptions::new(None, Point::Time(time(second)), Vec::new());
+            assert_eq!(plan(target, &options).await.is_ok(), is_restored, "{second}");
+        }
+        sweep(target, &backup.cluster, &position, 3, moment(40)).await.unwrap();
+        assert_eq!(list(target, STOPS).await.unwrap().len(), 1, "no backup precedes the others");
     });
 }

@@ -354,6 +354,8 @@ impl<'a> Scheduler<'a> {
                 health.archived = (archiver == Archiver::ThisProcess).then_some(began);
                 health.archive_error = None;
             }),
+            // The stop stores those writes, and logs the outcome.
+            Err(_) if self.session.is_stopped() => attempts.end(),
             Err(error) => {
                 tracing::warn!(trouble = %error, "the archive is missing the final writes");
                 self.note_failure(attempts, !was_complete);

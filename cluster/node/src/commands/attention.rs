@@ -103,6 +103,11 @@ fn of_node(
             failed_drives().next().is_none() || failed_drives().any(|it| it.skip_reason.is_none())
         }
         Fault::Incomplete => !is_stuck && awaited.is_none() && !faults.contains(Fault::DiskFailed),
+        // A single node waits for its drive instead.
+        Fault::ReplicasLost | Fault::MajorityLost => {
+            all_details.len() > 1
+                || failed_drives().all(|it| it.skip_reason.is_none() || it.shards.is_empty())
+        }
         // Nothing can be rebuilt on a failed disk.
         Fault::Damaged => !faults.contains(Fault::DiskFailed),
         // Its remedy is for a full disk.

@@ -583,7 +583,14 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Step::Flush(_) | Step::Transfer(_) if is_late => Err(lateness::refusal()),
             Step::Walk(walk) if walk.needs_contribution() => {
                 let used_slots = session.slot_usage.span(self.cx);
-                listing::request(self, origin, session.client.reader(), used_slots, walk.pattern());
+                listing::request(
+                    self,
+                    origin,
+                    session.client.reader(),
+                    used_slots,
+                    walk.verb,
+                    walk.pattern(),
+                );
                 Ok(())
             }
             Step::Walk(walk) => {

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 /// With these limits, the whole record fits into one message.
 const MAPS_MAX: usize = 32;
 const READS_MAX: usize = 4096;
-/// A listing this soon after a read of the map is taken to come from the process that has read it.
+/// For so long after a refused count, a read of the map is taken to come from the process that was refused.
 const RELOAD_US_MAX: u64 = 3_000_000;
 /// For so long after a reader has read a newer map, another of its processes may still use the older one.
 pub(crate) const SUPERSEDED_US_MAX: u64 = 24 * 3_600_000_000;
@@ -45,6 +45,16 @@ pub(crate) struct MapReads {
     /// By the reader and the map.
     #[serde(with = "entries")]
     reads: BTreeMap<(Reader, u32), ReadTimes>,
+    /// The counts that this node has refused recently.
+    #[serde(skip)]
+    refusals: BTreeMap<Reader, RefusedCount>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct RefusedCount {
+    at_us: u64,
+    /// The reader's last read of the current map at that time.
+    read: Option<ReadTimes>,
 }
 
 /// When a reader changed to a map, and when it last read that map.
@@ -101,7 +111,7 @@ impl MapReads {
 
         let reads =
             reader.map(|it| ((it, id), ReadTimes(map.read_us, map.read_us))).into_iter().collect();
-        self.merge(MapReads { maps: [(id, map)].into(), reads });
+        self.merge(MapReads { maps: [(id, map)].into(), reads, ..MapReads::default() });
         true
     }
 
@@ -114,17 +124,27 @@ impl MapReads {
     pub(crate) fn extract(&self, client: Option<IpAddr>) -> MapReads {
         let reads =
             self.reads.iter().filter(|((it, _), _)| client.is_none_or(|own| own == it.address));
-        MapReads { maps: self.maps.clone(), reads: reads.map(|(key, at)| (*key, *at)).collect() }
+        MapReads {
+            maps: self.maps.clone(),
+            reads: reads.map(|(key, at)| (*key, *at)).collect(),
+            ..MapReads::default()
+        }
     }
 
     pub(crate) fn maps(&self) -> impl Iterator<Item = &SlotMap> {
         self.maps.values()
     }
 
-    /// Whether this reader has just read the map of these nodes.
-    pub(crate) fn has_reloaded(&self, reader: Option<Reader>, nodes: &[u32], now_us: u64) -> bool {
-        let times = reader.and_then(|it| self.reads.get(&(it, checksum(nodes))));
-        times.is_some_and(|it| now_us.saturating_sub(it.1) < RELOAD_US_MAX)
+    /// Whether this reader has answered a refused count by reading the map of these nodes. That admits one count, because
+    /// its other processes may still use an older map. Otherwise this records a refusal.
+    pub(crate) fn admit_count(&mut self, reader: Reader, nodes: &[u32], now_us: u64) -> bool {
+        self.refusals.retain(|_, it| now_us.abs_diff(it.at_us) < RELOAD_US_MAX);
+        let read = self.reads.get(&(reader, checksum(nodes))).copied();
+        let has_reloaded = self.refusals.remove(&reader).is_some_and(|it| it.read < read);
+        if !has_reloaded && self.refusals.len() < READS_MAX {
+            self.refusals.insert(reader, RefusedCount { at_us: now_us, read });
+        }
+        has_reloaded
     }
 
     /// The maps that exactly this reader has ever read.

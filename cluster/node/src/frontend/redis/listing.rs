@@ -19,6 +19,7 @@ use std::sync::Arc;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::crc;
 use annulus_engine::runtime::Runtime;
+use annulus_net::redis::table::Verb;
 use serde::{Deserialize, Serialize};
 
 use crate::context::answer::Origin;
@@ -52,6 +53,8 @@ struct Listing {
     /// Spans slots that the client's map evidently assigns to this node.
     used_slots: Range<usize>,
     pattern: Vec<u8>,
+    /// Whether it is a DBSIZE.
+    is_count: bool,
     now_us: u64,
 }
 
@@ -61,6 +64,7 @@ pub(super) fn request<D: Disk, R: Runtime>(
     origin: Origin,
     client: Option<Reader>,
     used_slots: Range<usize>,
+    verb: Verb,
     pattern: &[u8],
 ) {
     let (nodes, deadline) = (live_nodes(handler), handler.deadline());
@@ -73,13 +77,14 @@ pub(super) fn request<D: Disk, R: Runtime>(
         client,
         used_slots,
         pattern: pattern.to_vec(),
+        is_count: verb == Verb::Dbsize,
         now_us: cx.wall.0,
     };
     let confirmed =
         nodes.confirm(cx, &mut handler.replication.forwards, client.map(|it| it.address), deadline);
     let readers = Arc::clone(&cx.network.map_readers);
     cx.spawn(async move {
-        let decided = confirmed.await.map(|()| listing.decide(&readers.lock()));
+        let decided = confirmed.await.map(|()| listing.decide(&mut readers.lock()));
         Done::Admin {
             origin,
             reply: decided.map(|it| serde_json::json!(it).to_string().into_bytes()),
@@ -88,11 +93,18 @@ pub(super) fn request<D: Disk, R: Runtime>(
 }
 
 impl Listing {
-    fn decide(&self, reads: &MapReads) -> Contribution {
+    fn decide(&self, reads: &mut MapReads) -> Contribution {
         // Without a name, it may be redis-cli in a script that visits each node and expects each key once.
         let has_no_map =
             self.client.is_some_and(|it| it.library != 0 && reads.read_by(it).is_empty());
         match self.divide(reads) {
+            // A count cannot be right for both maps, so DBSIZE fails until the client has reloaded its map.
+            precaution @ Contribution::Precaution(_) if self.is_count => {
+                match self.client.is_some_and(|it| reads.admit_count(it, &self.live, self.now_us)) {
+                    true => precaution,
+                    false => Contribution::Overlapping,
+                }
+            }
             Contribution::Slots(share) if has_no_map => Contribution::Precaution(Some(share)),
             Contribution::Nothing if has_no_map => Contribution::Precaution(None),
             contribution => contribution,
@@ -135,11 +147,7 @@ impl Listing {
         } else if held.iter().any(|map| substitutes(map) && self.may_use(map))
             || self.may_have_dropped(chosen, reads)
         {
-            // A count cannot be right for both maps, so DBSIZE fails until the client has reloaded its map.
-            match reads.has_reloaded(self.client, &self.live, self.now_us) {
-                true => Contribution::Precaution(None),
-                false => Contribution::Overlapping,
-            }
+            Contribution::Precaution(None)
         } else {
             Contribution::Nothing
         }
@@ -193,9 +201,10 @@ mod tests {
                 client,
                 used_slots: 0..0,
                 pattern,
+                is_count: false,
                 now_us: 0,
             };
-            match listing.decide(reads) {
+            match listing.decide(&mut reads.clone()) {
                 Contribution::Slots(share) => share.contains(b"{foo}"),
                 other => other != Contribution::Nothing,
             }
@@ -236,6 +245,28 @@ mod tests {
     }
 
     #[test]
+    fn only_a_reload_that_follows_a_refusal_admits_a_count() {
+        let (mut reads, nodes) = (MapReads::default(), [1, 2, 3]);
+        let steps = [
+            (1, true, false),
+            (2, false, false),
+            (3, true, true),
+            (4, true, false),
+            (9, true, false),
+        ];
+        for (second, reloads, is_admitted) in steps {
+            let read_us = second * 1_000_000;
+            if reloads {
+                reads.note(
+                    Some(reader(1)),
+                    SlotMap { is_majority: true, read_us, nodes: nodes.to_vec() },
+                );
+            }
+            assert_eq!(reads.admit_count(reader(1), &nodes, read_us), is_admitted, "{second}");
+        }
+    }
+
+    #[test]
     fn hash_tag_is_listed_by_its_node_in_a_map_with_a_removed_node() {
         let mut reads = MapReads::default();
         let map = SlotMap { is_majority: true, read_us: 0, nodes: vec![0, 1, 2, 3] };
@@ -268,11 +299,12 @@ mod tests {
                 client,
                 used_slots,
                 pattern,
+                is_count: true,
                 now_us,
             }
-            .decide(&reads)
+            .decide(&mut reads.clone())
         };
-        assert_eq!(decide(reader(1), 10..8000, 1), Contribution::Precaution(None));
+        assert_eq!(decide(reader(1), 10..8000, 1), Contribution::Overlapping);
         assert_eq!(decide(reader(1), 10..8000, 23), Contribution::Overlapping);
         assert_eq!(decide(ioredis, 0..0, 23), Contribution::Overlapping);
         assert_eq!(

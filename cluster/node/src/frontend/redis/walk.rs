@@ -45,7 +45,7 @@ const NAMES_SIZE_MAX: usize = 4 << 20;
 /// Further nodes do not raise that limit, because a reply is held in memory as a whole.
 const SHARING_NODES_MAX: usize = 8;
 const NOT_COUNTED: &str = "CLUSTERDOWN cannot count keys: the slot map has changed; reload it with CLUSTER SLOTS, and \
-    repeat the command on all nodes";
+    repeat the command on all nodes, or use the `redis-listen` port";
 
 /// What a key holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -65,7 +65,7 @@ use crate::error::NodeError;
 use crate::event::MainEvent;
 use crate::node::addresses;
 use crate::node::health::Phase;
-use crate::node::{Node, State};
+use crate::node::{Node, State, slot_maps};
 use crate::pause::pause;
 use crate::pinning::keeper::{AffinityKeeper, ShardRegistry};
 use crate::pinning::{Pinning, ShardCores};
@@ -202,8 +202,8 @@ fn serve_until_stopped(
     let host = Host::probe();
     let pinning =
         Arc::new(Pinning::new(&given, node.settings.is_cores_set(), &host, &Numa::probe()));
-    let (quotas, redis_totals, redis_map_readers) =
-        (Arc::default(), Arc::default(), Arc::default());
+    slot_maps::load(&node.data_dirs, &node.redis_map_readers);
+    let (quotas, redis_totals) = (Arc::default(), Arc::default());
     let redis_scripts = Arc::new(annulus_node::RedisScripts::with_clock(cpu_time::of_thread));
     let first = ShardStart {
         index: 0,
@@ -215,7 +215,6 @@ fn serve_until_stopped(
         quotas: Arc::clone(&quotas),
         redis_totals: Arc::clone(&redis_totals),
         redis_scripts: Arc::clone(&redis_scripts),
-        redis_map_readers: Arc::clone(&redis_map_readers),
     };
     if pinning.confines_shards() {
         allocator::keep_arenas_for(host.cores_allowed.len());
@@ -264,7 +263,6 @@ fn serve_until_stopped(
             quotas: Arc::clone(&quotas),
             redis_totals: Arc::clone(&redis_totals),
             redis_scripts: Arc::clone(&redis_scripts),
-            redis_map_readers: Arc::clone(&redis_map_readers),
             redis_listeners: redis
                 .iter()
                 .map(|(address, listener_kind)| Ok((listen(*address)?, *listener_kind)))
@@ -399,6 +397,7 @@ fn serve_until_stopped(
     *exit_listener = node.exit_listener().and_then(|listener| listener.try_clone().ok());
     crate::node::replacement::save(&node);
     node.admission.save_new_boots(&node.writable_dirs());
+    node.drives().iter().for_each(|drive| slot_maps::save(drive, &node.redis_map_readers));
     drives::end_boot(&node);
     retire::erase_secret_if_removed(&node);
     if node.is_to_stop() || node.is_removed() {

@@ -25,7 +25,7 @@ use annulus_node::metrics::{
     BackupMetrics, Limits, NodeSnapshot, Process, RowCacheMetrics, SeriesScope, ShardSnapshot,
     TimingMetrics,
 };
-use annulus_node::{HeartbeatBoard, Load, Message};
+use annulus_node::{HeartbeatBoard, Load, Message, RedisMapReaders};
 use futures_channel::{mpsc, oneshot};
 use rustls::ServerConfig;
 
@@ -62,6 +62,7 @@ mod peer_ips;
 pub(crate) mod replacement;
 pub(crate) mod requests;
 pub(crate) mod skipped;
+pub(crate) mod slot_maps;
 
 use contacts::Contacts;
 use gauges::Gauges;
@@ -194,6 +195,7 @@ pub(crate) struct Node {
     pub(super) drives: OnceLock<Vec<Drive>>,
     /// Counts the client connections of all shards.
     client_slots: Arc<ClientSlots>,
+    pub(crate) redis_map_readers: Arc<RedisMapReaders>,
     identity: OnceLock<(NodeIdentity, Arc<Mesh<ShardMessage>>)>,
     /// Whether it may take part in its cluster.
     pub(super) admission: Admission,
@@ -247,6 +249,7 @@ impl Node {
             contacts,
             drives: OnceLock::new(),
             client_slots: Arc::default(),
+            redis_map_readers: Arc::default(),
             identity: OnceLock::new(),
             admission: Admission::default(),
             health: OnceLock::new(),

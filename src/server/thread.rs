@@ -27,8 +27,8 @@ use annulus_net::wire::Status;
 use annulus_net::wire::hello::{self, Limits, Welcome};
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::{
-    NodeQuotas, RedisMapReaders, RedisScripts, RedisTotals, ReplicationOptions, ShardMap,
-    ShardServer, ShardServerOptions,
+    NodeQuotas, RedisScripts, RedisTotals, ReplicationOptions, ShardMap, ShardServer,
+    ShardServerOptions,
 };
 
 use crate::backup::archive;
@@ -72,7 +72,6 @@ pub(crate) struct ShardStart {
     pub(crate) quotas: Arc<NodeQuotas>,
     pub(crate) redis_totals: Arc<RedisTotals>,
     pub(crate) redis_scripts: Arc<RedisScripts>,
-    pub(crate) redis_map_readers: Arc<RedisMapReaders>,
 }
 
 /// Uses the node's present certificates for new connections.
@@ -107,7 +106,6 @@ pub(crate) async fn run(
         quotas,
         redis_totals,
         redis_scripts,
-        redis_map_readers,
     } = start;
     let disk = RingDisk::new(&ring);
 
@@ -254,7 +252,7 @@ pub(crate) async fn run(
     }
     if let Some(port) = cluster_port {
         server.serve_redis_cluster(port, &node.client_address());
-        server.share_redis_map_readers(redis_map_readers);
+        server.share_redis_map_readers(Arc::clone(&node.redis_map_readers));
     }
     let config = node.config();
     if [Some(config.listen), config.redis_listen, config.redis_cluster_listen]

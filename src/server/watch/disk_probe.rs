@@ -16,7 +16,7 @@ use annulus_tuning::disk_profile::file_system;
 
 use crate::node::disk_state::{DiskState, is_disk_error};
 use crate::node::drives::Drive;
-use crate::node::{Node, State};
+use crate::node::{Node, State, slot_maps};
 use crate::pause::pause;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -29,7 +29,8 @@ pub(crate) fn start(node: &Arc<Node>) -> io::Result<()> {
         let work = move || {
             let drive = &node.drives()[index];
             while node.state() != State::Draining {
-                probe_all(drive.dir(), &mut probes, &drive.state);
+                let save_maps = || slot_maps::save(drive, &node.redis_map_readers);
+                probe_all(drive.dir(), &mut probes, &drive.state, save_maps);
                 if !drive.links.is_empty() {
                     measure_space(drive);
                 }
@@ -60,8 +61,10 @@ fn measure_space(drive: &Drive) {
     }
 }
 
-fn probe_all(dir: &Path, probes: &mut [Probe], disk: &DiskState) {
+/// `other_writes` count as a part of the probe, so that it is noticed if they hang.
+fn probe_all(dir: &Path, probes: &mut [Probe], disk: &DiskState, other_writes: impl FnOnce()) {
     let error = disk.while_probing(|| {
+        other_writes();
         probes.iter_mut().filter_map(|probe| probe.write().err()).find(is_disk_error)
     });
     match (disk.set_failed(error.is_some()), error) {
@@ -104,14 +107,14 @@ mod tests {
         let dir = root.path().join("data");
         let mut probes = [Probe { dir: dir.clone(), file: None }];
         std::fs::create_dir(&dir).unwrap();
-        probe_all(&dir, &mut probes, &disk);
+        probe_all(&dir, &mut probes, &disk, || {});
         assert!(disk.faults().is_empty() && disk.pending_probe().is_none());
         // This fails unless the directory is empty.
         std::fs::remove_dir(&dir).unwrap();
-        probe_all(&dir, &mut probes, &disk);
+        probe_all(&dir, &mut probes, &disk, || {});
         assert!(disk.faults().contains(Fault::DiskFailed));
         std::fs::create_dir(&dir).unwrap();
-        probe_all(&dir, &mut probes, &disk);
+        probe_all(&dir, &mut probes, &disk, || {});
         assert!(disk.faults().is_empty());
     }
 }

@@ -332,13 +332,16 @@ fn cluster_client_with_an_outdated_map_lists_all_keys_and_is_redirected() {
     assert_eq!(early, keys);
 
     // The old map is not forgotten when its nodes restart.
-    let _restarted = [first, second].map(|node| {
+    let [first, second] = [first, second].map(|node| {
         let node = node.terminate().0.start();
         node.await_ready();
         wait_for_slot_map(&cluster, 3);
         node
     });
     assert_eq!(count(2), keys.len());
+    let _restarted = [first, second, third].map(|it| it.terminate().0).map(|it| it.start());
+    wait_for_slot_map(&cluster, 3);
+    assert_eq!(count(2), keys.len(), "after a restart of all nodes");
     eventually("a client with the new map can count", PATIENCE, || {
         let counts = (0..3).map(|node| {
             text(&mut connect(node), "CLUSTER NODES");

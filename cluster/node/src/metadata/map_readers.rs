@@ -1,6 +1,6 @@
 //! The slot maps that Redis Cluster clients have read, and may therefore still use.
 //!
-//! Each node keeps this record in memory, and merges those of the others into it (`replication/membership/live_nodes.rs`).
+//! Each node keeps this record, and merges those of the others into it (`replication/membership/live_nodes.rs`).
 //!
 //! Invariant: merging is commutative and idempotent, so nodes that have merged the same records choose the same node to
 //! list keys. The record is bounded, and drops its oldest entries.
@@ -32,6 +32,24 @@ pub(crate) const SUPERSEDED_US_MAX: u64 = 24 * 3_600_000_000;
 pub struct RedisMapReaders(Mutex<MapReads>);
 
 impl RedisMapReaders {
+    /// The record for the next start; `None` if it is empty. A repeated read of a map does not change it.
+    #[doc(hidden)]
+    pub fn export(&self) -> Option<Vec<u8>> {
+        let mut record = self.lock().extract(None);
+        record.reads.values_mut().for_each(|it| it.1 = it.0);
+        serde_json::to_vec(&record).ok().filter(|_| !record.maps.is_empty())
+    }
+
+    /// Merges an exported record.
+    ///
+    /// # Errors
+    /// The bytes are not such a record.
+    #[doc(hidden)]
+    pub fn import(&self, bytes: &[u8]) -> std::io::Result<()> {
+        self.lock().merge(serde_json::from_slice(bytes)?);
+        Ok(())
+    }
+
     pub(crate) fn lock(&self) -> MutexGuard<'_, MapReads> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -36,7 +36,15 @@ TEST_INPUTS = (
     "tuning/dashboard.json",
 )
 # No step of the full run reads these files. Any other path that matches no step, such as Cargo.lock, selects all steps.
-UNCHECKED = (".gitignore", "bench/rivals/Cargo.lock", "bench/ycsb/*", "tests/vm/*")
+UNCHECKED = (
+    ".gitignore",
+    "bench/rivals/Cargo.lock",
+    "bench/rivals/cassandra/*",
+    "bench/rivals/etcd/*",
+    "bench/rivals/install.sh",
+    "bench/ycsb/*",
+    "tests/vm/*",
+)
 # These paths select all steps, although they match some.
 SHARED = (".ci/tiers/steps.py", ".ci/tiers/runner.py")
 

@@ -22,7 +22,7 @@ use crate::page::comparison::{Compared, Comparison, Entry, Role, ServerInfo};
 use crate::page::{self, chart};
 use crate::run::{Failed, catch_interrupt, catch_termination, check_paths, usage_error};
 use crate::terminal::{escape, print_message};
-use cluster::{Durability, Encryption, Layout, Mode};
+use cluster::{Durability, Encryption, Layout, Mode, cassandra};
 use server::{ANNULUS, Cores, Kind, Memory, OTHERS, Program, Server, Subject, find};
 use workload::{KEY_SIZE, Round, Workload};
 
@@ -37,7 +37,8 @@ const MEMORY_FACTOR_MAX: f64 = 1.2;
          --value-size 224 --memory-mb 640 --dir /data\n  annulus-bench compare --nodes 3 --dir /data\n\nStarts and stops each server on loopback, \
          with one core for each shard. \
          Looks for these programs in PATH: redis-server, valkey-server, keydb-server, dragonfly, memcached, \
-         kvrocks. With --nodes, looks for redis-server, valkey-server and etcd. Exit code 2 if `annulus` is not found."
+         kvrocks. With --nodes, looks for redis-server, valkey-server, etcd and annulus-cassandra. \
+         Exit code 2 if `annulus` is not found."
 )]
 pub struct CompareArgs {
     /// Compare only with these servers, identified by program name.
@@ -127,6 +128,9 @@ struct ExtraArgs {
     /// When the nodes of a cluster sync their writes [default: sync].
     #[arg(long, value_enum, value_name = "WHEN", requires = "nodes")]
     durability: Option<Durability>,
+    /// Time limit of each warm-up of Cassandra's JVMs [default: 15m].
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    warmup_max: Option<Duration>,
 }
 
 /// Measures, prints the result and returns the exit code.
@@ -224,7 +228,14 @@ impl CompareCommand {
         let (shards, durability) =
             (self.shards(), self.extra.durability.unwrap_or(Durability::Sync));
         let shares_cores = cores.is_none_or(|cores| cores.shards.len() < nodes * shards);
-        let layout = |&encryption| Layout { nodes, shards, durability, encryption, shares_cores };
+        let layout = |&encryption| Layout {
+            nodes,
+            shards,
+            durability,
+            encryption,
+            shares_cores,
+            is_saturated: true,
+        };
         Ok(encryptions.iter().map(layout).collect())
     }
 
@@ -238,10 +249,10 @@ impl CompareCommand {
         let is_wanted = |kind: &&Kind| {
             let fits =
                 if extra.nodes.is_some() { kind.cluster.is_some() } else { kind.single.is_some() };
-            fits && (with.is_empty() || with.contains(&kind.program.into()))
+            fits && (with.is_empty() || with.iter().any(|name| kind.is_named(name)))
         };
         for kind in OTHERS.iter().filter(is_wanted) {
-            match find(kind.program) {
+            match find(kind.executable()) {
                 None => {}
                 Some(_) if self.memory().is_some() && !kind.reads_from_disk => {
                     print_message(&format!(
@@ -250,10 +261,11 @@ impl CompareCommand {
                     ));
                 }
                 // The kernel does not evict mapped pages on request.
-                Some(_) if self.memory().is_some() && kind.program == server::ETCD.program => {
-                    print_message(
-                        "skipping etcd: it maps its data, so its memory cannot be limited",
-                    );
+                Some(_) if self.memory().is_some() && kind.maps_data() => {
+                    print_message(&format!(
+                        "skipping {}: it maps its data, so its memory cannot be limited",
+                        kind.program
+                    ));
                 }
                 Some(_) if extra.group_items.is_some() && !kind.has_order() => {
                     print_message(&format!("skipping {}: it has no ordered items", kind.program));
@@ -265,7 +277,10 @@ impl CompareCommand {
                 Some(path) => programs.push(Program::new(kind.program, kind, Role::Other, &path)?),
             }
         }
-        for name in with.iter().filter(|name| programs.iter().all(|it| it.name != name.as_str())) {
+        for name in with
+            .iter()
+            .filter(|name| programs.iter().all(|it| it.name != **name && !it.kind.is_named(name)))
+        {
             print_message(&format!(
                 "`{name}` is not measured; `--help` lists the supported programs"
             ));
@@ -407,7 +422,10 @@ fn start_all(
         let mut server = Server::new(program.clone(), dir, cores.cloned(), command.memory());
         match layout.zip(program.kind.cluster) {
             Some((layout, kind)) => {
-                cluster::start(&mut server, kind, layout, &command.extra.modes)?
+                cluster::start(&mut server, kind, layout, &command.extra.modes)?;
+                if program.kind.is_cassandra() {
+                    prepare_cassandra(&mut server, layout, command.extra.warmup_max)?;
+                }
             }
             None => {
                 server.start(program.kind.single.expect("the program was chosen for one node"))?
@@ -421,6 +439,17 @@ fn start_all(
     }
     servers.iter().try_for_each(Server::finish_loading)?;
     Ok(servers)
+}
+
+fn prepare_cassandra(
+    server: &mut Server,
+    layout: Layout,
+    warmup_max: Option<Duration>,
+) -> Result<(), Failed> {
+    let cold = cassandra::warm_up(server, warmup_max)?;
+    server.warnings.extend(cold);
+    server.warnings.extend(cassandra::cores_warning(layout.nodes, server.core_count()));
+    cassandra::start_gateway(server, layout)
 }
 
 fn measure_all(

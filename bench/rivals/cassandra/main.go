@@ -18,6 +18,7 @@ const usage = `usage: annulus-cassandra COMMAND [OPTION...]
 
   node       become a Cassandra node, with its files in the current directory
   create     create the tables
+  fill       store the keys of "failover" in both tables
   check      succeed if every node can read from all replicas
   exercise   send all kinds of requests for a few seconds
   gateway    translate Redis's GET and SET into CQL
@@ -29,7 +30,8 @@ type options struct {
 	nodes, port, index, peerPort           int
 	lwwPort, linearizablePort, loadingPort int
 	tls, certificate, key                  string
-	speculativeRetry                       string
+	keys, valueSize                        int
+	isSaturated                            bool
 	timeout                                time.Duration
 }
 
@@ -47,6 +49,8 @@ func (o options) validate() error {
 		return errors.New("--port is required")
 	case o.nodes > 254 || o.index < 0 || o.index >= o.nodes:
 		return errors.New("--nodes must be 1 to 254, and --index must be less than --nodes")
+	case o.valueSize < 0:
+		return errors.New("--value-size must not be negative")
 	case o.tls != "off" && o.tls != "clients" && o.tls != "all":
 		return fmt.Errorf("invalid --tls %q: expected off, clients or all", o.tls)
 	}
@@ -56,6 +60,7 @@ func (o options) validate() error {
 var commands = map[string]func(options) error{
 	"node":     runNode,
 	"create":   createTables,
+	"fill":     fill,
 	"check":    checkNodes,
 	"exercise": exercise,
 	"gateway":  runGateway,
@@ -73,7 +78,9 @@ func run(arguments []string) error {
 	flags.StringVar(&o.key, "key", "", "node: PEM file with the key of the certificate")
 	flags.IntVar(&o.index, "index", 0, "node: index of this node, from 0")
 	flags.IntVar(&o.peerPort, "peer-port", 0, "node: port for the other nodes")
-	flags.StringVar(&o.speculativeRetry, "speculative-retry", "99p", "create: when to read another replica")
+	flags.BoolVar(&o.isSaturated, "saturated", false, "node, create: tune for a load that saturates the nodes")
+	flags.IntVar(&o.keys, "keys", 0, "fill: number of keys")
+	flags.IntVar(&o.valueSize, "value-size", 100, "fill, exercise: size of a value in bytes")
 	flags.IntVar(&o.lwwPort, "lww-port", 0, "gateway: port for QUORUM requests")
 	flags.IntVar(&o.linearizablePort, "linearizable-port", 0, "gateway: port for SERIAL requests")
 	flags.IntVar(&o.loadingPort, "loading-port", 0, "gateway: port that fills the linearizable table without Paxos")

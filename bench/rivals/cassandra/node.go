@@ -129,11 +129,6 @@ func configuration(o options) object {
 		"paxos_variant":              "v2",
 		// With this, a transaction is durable before its commit phase, so the client need not wait for that phase.
 		"paxos_state_purging": "repaired",
-
-		// Deep pipelines queue requests for seconds on a small host. The client's own timeout still applies.
-		"write_request_timeout":  "10s",
-		"read_request_timeout":   "10s",
-		"cas_contention_timeout": "10s",
 	}
 }
 
@@ -164,6 +159,12 @@ func addEncryption(config object, o options) error {
 
 func writeConfiguration(path string, o options) error {
 	config := configuration(o)
+	if o.isSaturated {
+		// Deep pipelines queue requests for seconds on a small host.
+		for _, name := range []string{"read_request_timeout", "write_request_timeout", "cas_contention_timeout"} {
+			config[name] = "10s"
+		}
+	}
 	if err := addEncryption(config, o); err != nil {
 		return err
 	}

@@ -4,6 +4,7 @@ package main
 
 import (
 	"crypto/rand"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	mathrand "math/rand/v2"
@@ -18,7 +19,7 @@ const (
 	exerciseTime          = 5 * time.Second
 	exerciseCallers       = 16
 	exerciseKeysPerCaller = 100
-	exerciseValueSize     = 100
+	fillBatchKeys         = 10
 )
 
 // connectToAll opens a session that costs the nodes little, because checks also run during measurements.
@@ -52,6 +53,11 @@ func createTables(o options) error {
 		return err
 	}
 	defer session.Close()
+	// A slow replica raises the percentile, so it needs a limit. On saturated nodes, a limit would only add load.
+	threshold := "MIN(99p,10ms)"
+	if o.isSaturated {
+		threshold = "99p"
+	}
 	statements := []string{fmt.Sprintf(`CREATE KEYSPACE IF NOT EXISTS %s
 		WITH replication = {'class': 'NetworkTopologyStrategy', 'replication_factor': %d}`, keyspace, o.nodes)}
 	for _, table := range []string{"lww", "linearizable"} {
@@ -59,10 +65,31 @@ func createTables(o options) error {
 			(id blob PRIMARY KEY, value blob, unused boolean)
 			WITH compaction = {'class': 'UnifiedCompactionStrategy'}
 			AND compression = {'class': 'LZ4Compressor', 'chunk_length_in_kb': 4}
-			AND speculative_retry = '%s'`, keyspace, table, o.speculativeRetry))
+			AND speculative_retry = '%s'`, keyspace, table, threshold))
 	}
 	for _, statement := range statements {
 		if err := session.Query(statement).Exec(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// fill stores keys that are big-endian 64-bit numbers from 0. It avoids Paxos, which overloads cold JVMs.
+func fill(o options) error {
+	session, err := driverConfig(o).CreateSession()
+	if err != nil {
+		return err
+	}
+	defer session.Close()
+	for first := 0; first < o.keys; first += fillBatchKeys {
+		batch := session.Batch(gocql.UnloggedBatch).Consistency(gocql.All)
+		for number := first; number < min(first+fillBatchKeys, o.keys); number++ {
+			key, value := binary.BigEndian.AppendUint64(nil, uint64(number)), make([]byte, o.valueSize)
+			rand.Read(value)
+			batch.Query(lww.write, value, key).Query(loading.write, value, key)
+		}
+		if err := batch.Exec(); err != nil {
 			return err
 		}
 	}
@@ -98,7 +125,7 @@ func exercise(o options) error {
 		callers.Go(func() {
 			for failures[caller] == nil && time.Now().Before(end) {
 				key := fmt.Appendf(nil, "warm-up-%03d-%04d", caller, mathrand.IntN(exerciseKeysPerCaller))
-				failures[caller] = s.writeAndRead(key)
+				failures[caller] = s.writeAndRead(key, o.valueSize)
 			}
 		})
 	}
@@ -106,8 +133,8 @@ func exercise(o options) error {
 	return errors.Join(failures...)
 }
 
-func (s store) writeAndRead(key []byte) error {
-	value := make([]byte, exerciseValueSize)
+func (s store) writeAndRead(key []byte, valueSize int) error {
+	value := make([]byte, valueSize)
 	rand.Read(value)
 	for _, m := range []*mode{lww, linearizable} {
 		if _, err := s.execute(request{kind{m, true}, key, value}); err != nil {

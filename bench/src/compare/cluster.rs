@@ -3,6 +3,8 @@
 //! Invariants: every node stores every key. All systems sync the same writes and encrypt the same connections. Every
 //! node listens only on loopback.
 
+pub(super) mod cassandra;
+
 use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
@@ -101,6 +103,8 @@ pub(super) struct Layout {
     pub(super) encryption: Encryption,
     /// Whether the shards have too few cores for one each.
     pub(super) shares_cores: bool,
+    /// Whether the load may take all the CPU time of the nodes.
+    pub(super) is_saturated: bool,
 }
 
 impl Layout {
@@ -121,6 +125,7 @@ pub(super) fn start(
         Replication::Annulus => annulus(server, layout, modes),
         Replication::Redis => redis(server, layout),
         Replication::Etcd => etcd(server, layout),
+        Replication::Cassandra => cassandra::start(server, layout),
     }
 }
 
@@ -156,7 +161,8 @@ fn addresses(ports: &[u16]) -> String {
 
 fn node_ports(clients: &[u16], peers: &[u16], statuses: &[u16]) -> Vec<NodePorts> {
     let ports = clients.iter().zip(peers).zip(statuses);
-    ports.map(|((&client, &peer), &status)| NodePorts { client, peer, status }).collect()
+    let host = Ipv4Addr::LOCALHOST;
+    ports.map(|((&client, &peer), &status)| NodePorts { host, client, peer, status }).collect()
 }
 
 /// Starts all nodes, with the options that `options` returns for the index of each.
@@ -175,7 +181,7 @@ fn spawn_all(
 }
 
 fn variant(mode: &'static str, flags: String, guarantee: String) -> Variant {
-    Variant { mode, flags, keeps: KEEPS, guarantee: Some(guarantee) }
+    Variant { mode, flags, loading_flags: None, keeps: KEEPS, guarantee: Some(guarantee) }
 }
 
 /// Annulus, with one namespace for each mode. On loopback, only a named cluster encrypts the connections between

@@ -7,6 +7,7 @@
 //!
 //! Invariant: each event gets a new client, which has no reason yet to avoid the node.
 
+mod cassandra_client;
 mod etcd_client;
 mod event;
 mod health;
@@ -22,10 +23,10 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use super::cluster::{self, Durability, Encryption, Layout, Mode};
+use super::cluster::{self, Durability, Encryption, Layout, Mode, cassandra};
 use super::file_error;
-use super::process::{failed, pause_until, retry};
-use super::server::{ETCD, Memory, Program, Replication, Server, find};
+use super::process::{failed, pause_until};
+use super::server::{ANNULUS, CASSANDRA, ETCD, Kind, Memory, Program, Replication, Server, find};
 use crate::page::chart::grouped;
 use crate::page::comparison::Role;
 use crate::run::{
@@ -87,6 +88,9 @@ pub(crate) struct FailoverArgs {
     /// Print one JSON document.
     #[arg(long)]
     json: bool,
+    /// Time limit of each warm-up of Cassandra's JVMs [default: 15m].
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    warmup_max: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -94,6 +98,7 @@ enum FailingNode {
     Annulus,
     EtcdLeader,
     EtcdFollower,
+    Cassandra,
 }
 
 impl FailingNode {
@@ -102,6 +107,15 @@ impl FailingNode {
             FailingNode::Annulus => "Annulus, one node fails",
             FailingNode::EtcdLeader => "etcd, the leader fails",
             FailingNode::EtcdFollower => "etcd, a follower fails",
+            FailingNode::Cassandra => "Cassandra, one node fails",
+        }
+    }
+
+    fn kind(self) -> &'static Kind {
+        match self {
+            FailingNode::Annulus => &ANNULUS,
+            FailingNode::EtcdLeader | FailingNode::EtcdFollower => &ETCD,
+            FailingNode::Cassandra => &CASSANDRA,
         }
     }
 }
@@ -142,23 +156,23 @@ pub(crate) fn main(args: &FailoverArgs) -> ExitCode {
 impl FailoverArgs {
     /// The programs to measure, each with the nodes that fail.
     fn programs(&self) -> Result<Vec<(Program, Vec<FailingNode>)>, Failed> {
-        let (own, others): (Vec<_>, Vec<_>) =
-            selected(&self.targets).into_iter().partition(|it| *it == FailingNode::Annulus);
-        let mut programs = Vec::new();
-        if !own.is_empty() {
-            programs.push((Program::annulus(self.annulus.clone())?, own));
-        }
-        match find(ETCD.program) {
-            _ if others.is_empty() => {}
-            Some(path) => {
-                programs.push((Program::new(ETCD.program, &ETCD, Role::Other, &path)?, others))
-            }
-            None if self.targets.is_empty() => print_message("skipping etcd: it is not in PATH"),
-            None => {
-                return Err(usage_error(
-                    "cannot find `etcd` in this program's directory or in PATH",
-                ));
-            }
+        let (targets, mut programs) = (selected(&self.targets), Vec::new());
+        for nodes in targets.chunk_by(|one, next| one.kind().program == next.kind().program) {
+            let (kind, file) = (nodes[0].kind(), nodes[0].kind().executable());
+            let program = match find(file) {
+                _ if nodes == [FailingNode::Annulus] => Program::annulus(self.annulus.clone())?,
+                Some(path) => Program::new(kind.program, kind, Role::Other, &path)?,
+                None if self.targets.is_empty() => {
+                    print_message(&format!("skipping {file}: it is not in PATH"));
+                    continue;
+                }
+                None => {
+                    return Err(usage_error(format!(
+                        "cannot find `{file}` in this program's directory or in PATH"
+                    )));
+                }
+            };
+            programs.push((program, nodes.to_vec()));
         }
         Ok(programs)
     }
@@ -170,6 +184,7 @@ impl FailoverArgs {
             durability: Durability::Sync,
             encryption: self.tls,
             shares_cores: true,
+            is_saturated: false,
         }
     }
 }
@@ -212,6 +227,9 @@ fn measure_all(args: &FailoverArgs, outcomes: &mut Outcomes) -> Result<(), Faile
         let mut testbed = Testbed::start(program, args.layout(), &sandbox)?;
         for target in targets {
             for event in &events {
+                if testbed.has_cold_jvm {
+                    testbed.warm_up(args.warmup_max, &mut outcomes.conditions)?;
+                }
                 print_message(&format!("{}: {}", name_of(target), name_of(*event)));
                 outcomes.results.push(testbed.measure(target, *event, args)?);
             }
@@ -227,6 +245,8 @@ struct Testbed<'a> {
     /// Empty if the sandbox cannot mount any.
     disks: Vec<Disk>,
     monitor: Monitor,
+    /// Whether a node of Cassandra has started since the last warm-up.
+    has_cold_jvm: bool,
     sandbox: &'a Sandbox,
 }
 
@@ -240,8 +260,7 @@ impl<'a> Testbed<'a> {
         layout: Layout,
         sandbox: &'a Sandbox,
     ) -> Result<Testbed<'a>, Failed> {
-        let (name, kind) =
-            (program.name, program.kind.cluster.expect("both programs form clusters"));
+        let kind = program.kind.cluster.expect("all targets form clusters");
         let total_mib =
             SHARD_MEMORY_MIB * u32::try_from(layout.shards).expect("at most 255 shards");
         let mut server =
@@ -260,16 +279,36 @@ impl<'a> Testbed<'a> {
             }
         }
         cluster::start(&mut server, kind, layout, &[Mode::Lww, Mode::Linearizable])?;
+        let has_cold_jvm = server.program.kind.is_cassandra();
         let monitor = Monitor::new(&server, layout);
-        let mut testbed = Testbed { server, disks, monitor, sandbox };
+        let mut testbed = Testbed { server, disks, monitor, has_cold_jvm, sandbox };
         testbed.wait_for(Monitor::check_healthy)?;
-        let loaded = Application::connect(&mut testbed.server)?.preload();
-        loaded.map_err(|error| failed(format!("cannot load the keys into {name}: {error}")))?;
+        traffic::load_keys(&mut testbed.server)?;
         Ok(testbed)
     }
 
+    /// Warms up Cassandra, and adds what limits its results to the conditions.
+    fn warm_up(
+        &mut self,
+        time_max: Option<Duration>,
+        conditions: &mut Vec<String>,
+    ) -> Result<(), Failed> {
+        let notes = [
+            Some("Cassandra's client does not resend linearizable writes".to_owned()),
+            cassandra::cores_warning(NODES, self.server.core_count()),
+            cassandra::warm_up(&mut self.server, time_max)?,
+        ];
+        for line in notes.into_iter().flatten().map(|note| note + ".") {
+            if !conditions.contains(&line) {
+                conditions.push(line);
+            }
+        }
+        self.has_cold_jvm = false;
+        Ok(())
+    }
+
     fn wait_for<R>(&mut self, check: impl Fn(&Monitor) -> io::Result<R>) -> Result<R, Failed> {
-        retry(self.server.program.name, &mut self.server.processes, || {
+        self.server.retry(|| {
             // `retry` reports an interrupt.
             check(&self.monitor).inspect_err(|_| drop(pause_until(now() + HEALTH_INTERVAL)))
         })
@@ -295,6 +334,8 @@ impl<'a> Testbed<'a> {
             })?;
             Ok(Window { start, event_end, end })
         })?;
+        self.has_cold_jvm =
+            target == FailingNode::Cassandra && matches!(event, Event::Kill | Event::Restart);
         Ok(Outcome::new(target, name_of(event), window, samples))
     }
 }

@@ -138,6 +138,15 @@ impl Process {
 pub(super) fn retry<R>(
     name: &str,
     processes: &mut [Process],
+    attempt: impl FnMut() -> io::Result<R>,
+) -> Result<R, Failed> {
+    retry_within(START_TIME_MAX, name, processes, attempt)
+}
+
+pub(super) fn retry_within<R>(
+    time_max: Duration,
+    name: &str,
+    processes: &mut [Process],
     mut attempt: impl FnMut() -> io::Result<R>,
 ) -> Result<R, Failed> {
     let begin = now();
@@ -147,10 +156,8 @@ pub(super) fn retry<R>(
         }
         match attempt() {
             Ok(result) => return Ok(result),
-            Err(error) if begin.elapsed() > START_TIME_MAX => {
-                return Err(failed(format!(
-                    "{name} is not ready after {START_TIME_MAX:?}: {error}"
-                )));
+            Err(error) if begin.elapsed() > time_max => {
+                return Err(failed(format!("{name} is not ready after {time_max:?}: {error}")));
             }
             Err(_) => pause()?,
         }

@@ -15,7 +15,9 @@ use annulus_net::client::{Access, Login, Tls};
 use core_affinity::CoreId;
 
 use super::page_cache::PageCache;
-use super::process::{Process, START_TIME_MAX, failed, free_ports, isolated_command, pause, retry};
+use super::process::{
+    Process, START_TIME_MAX, failed, free_ports, isolated_command, pause, retry, retry_within,
+};
 use super::{MIB, file_error, words};
 use crate::backend::Backend;
 use crate::page::comparison::{Role, ServerInfo};
@@ -29,6 +31,8 @@ const IDLE_WAIT_MAX: Duration = Duration::from_secs(600);
 /// A process works if it uses more CPU time or writes more than this within one [`pause`].
 const IDLE_CPU_US_MAX: f64 = 20_000.0;
 const IDLE_WRITTEN_BYTES_MAX: f64 = 262_144.0;
+/// Several JVMs on one core take minutes to start.
+const JVM_START_TIME_MAX: Duration = Duration::from_secs(600);
 const TRIM_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const LOG_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -100,6 +104,7 @@ pub(super) enum Replication {
     Annulus,
     Redis,
     Etcd,
+    Cassandra,
 }
 
 #[derive(Clone, Copy)]
@@ -117,6 +122,24 @@ const KVROCKS: &str = "kvrocks";
 const MEMCACHED: &str = "memcached";
 
 impl Kind {
+    pub(super) fn is_cassandra(&self) -> bool {
+        matches!(self.cluster, Some(Replication::Cassandra))
+    }
+
+    /// The name of the file that starts it.
+    pub(super) fn executable(&self) -> &'static str {
+        if self.is_cassandra() { "annulus-cassandra" } else { self.program }
+    }
+
+    pub(super) fn is_named(&self, name: &str) -> bool {
+        name == self.program || name == self.executable()
+    }
+
+    /// Whether it reads its files through memory maps.
+    pub(super) fn maps_data(&self) -> bool {
+        matches!(self.cluster, Some(Replication::Etcd | Replication::Cassandra))
+    }
+
     /// Whether it has ordered items or sorted sets.
     pub(super) fn has_order(&self) -> bool {
         self.program != MEMCACHED
@@ -147,7 +170,10 @@ const fn in_memory(program: &'static str, single: Single) -> Kind {
 pub(super) const ETCD: Kind =
     Kind { program: "etcd", reads_from_disk: true, single: None, cluster: Some(Replication::Etcd) };
 
-pub(super) static OTHERS: [Kind; 7] = [
+pub(super) const CASSANDRA: Kind =
+    Kind { program: "cassandra", cluster: Some(Replication::Cassandra), ..ETCD };
+
+pub(super) static OTHERS: [Kind; 8] = [
     Kind { cluster: Some(Replication::Redis), ..in_memory("redis-server", REDIS) },
     Kind { cluster: Some(Replication::Redis), ..in_memory("valkey-server", REDIS) },
     in_memory(
@@ -179,6 +205,7 @@ pub(super) static OTHERS: [Kind; 7] = [
         cluster: None,
     },
     ETCD,
+    CASSANDRA,
 ];
 
 fn annulus_options(Settings { port, admin_port, memory }: Settings) -> Vec<String> {
@@ -230,7 +257,7 @@ pub(super) struct Program {
     pub(super) name: &'static str,
     pub(super) kind: &'static Kind,
     role: Role,
-    path: PathBuf,
+    pub(super) path: PathBuf,
     pub(super) version: String,
 }
 
@@ -244,6 +271,10 @@ impl Program {
         let unusable = |error: io::Error| file_error(path, &error);
         let absolute = std::path::absolute(path).map_err(unusable)?;
         let output = Command::new(&absolute).arg("--version").output().map_err(unusable)?;
+        if kind.is_cassandra() && !output.status.success() {
+            let errors = String::from_utf8_lossy(&output.stderr);
+            return Err(usage_error(errors.trim().trim_start_matches("error: ")));
+        }
         let text = String::from_utf8_lossy(&output.stdout);
         let version = text.lines().next().unwrap_or("unknown version").trim().to_owned();
         Ok(Program { name, kind, role, path: absolute, version })
@@ -281,15 +312,18 @@ pub(super) struct Variant {
     pub(super) mode: &'static str,
     /// The flags of `run` that address it.
     pub(super) flags: String,
+    /// Replaces `flags` for the preload, if the keys can be stored faster.
+    pub(super) loading_flags: Option<String>,
     /// What survives when its machines fail.
     pub(super) keeps: &'static str,
     /// What a cluster guarantees.
     pub(super) guarantee: Option<String>,
 }
 
-/// The ports of a node in a cluster of Annulus or etcd.
+/// The ports of a node in a cluster of Annulus, etcd or Cassandra.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NodePorts {
+    pub(super) host: Ipv4Addr,
     pub(super) client: u16,
     pub(super) peer: u16,
     /// Reports the health of the node.
@@ -310,6 +344,12 @@ pub(super) struct Server {
     /// What clients need to connect.
     pub(super) tls_ca: Option<PathBuf>,
     pub(super) login: Option<Login>,
+    /// The options with which `annulus-cassandra` reaches the cluster.
+    pub(super) driver_options: String,
+    /// Passes the load to Cassandra.
+    pub(super) gateway: Option<Process>,
+    /// They apply to all its results.
+    pub(super) warnings: Vec<String>,
     cores: Option<Cores>,
     pub(super) memory: Option<Memory>,
 }
@@ -319,9 +359,16 @@ pub(super) struct Server {
 pub(super) struct Subject<'a> {
     pub(super) server: &'a Server,
     variant: &'a Variant,
+    target_flags: &'a str,
 }
 
 impl Subject<'_> {
+    /// The same subject, as the preload addresses it.
+    pub(super) fn for_loading(self) -> Self {
+        let target_flags = self.variant.loading_flags.as_deref().unwrap_or(self.target_flags);
+        Subject { target_flags, ..self }
+    }
+
     pub(super) fn name(&self) -> String {
         format!("{} {}", self.server.program.name, self.variant.mode).trim_end().to_owned()
     }
@@ -348,7 +395,7 @@ impl Subject<'_> {
         let Server { cores, processes, .. } = self.server;
         let cores = cores.as_ref().map_or_else(String::new, |it| format!(" --cores {}", it.load));
         let pids: Vec<String> = processes.iter().map(|it| it.id().to_string()).collect();
-        format!("{} --server-pid {}{cores}", self.variant.flags, pids.join(","))
+        format!("{} --server-pid {}{cores}", self.target_flags, pids.join(","))
     }
 }
 
@@ -372,6 +419,9 @@ impl Server {
             variants,
             tls_ca,
             login,
+            driver_options: String::new(),
+            gateway: None,
+            warnings: Vec::new(),
             cores,
             memory,
         }
@@ -392,6 +442,24 @@ impl Server {
         Ok(())
     }
 
+    /// The core of the load generator, as a list for `taskset`.
+    pub(super) fn load_core(&self) -> Option<String> {
+        self.cores.as_ref().map(|cores| cores.load.to_string())
+    }
+
+    /// The number of cores on which its nodes can run.
+    pub(super) fn core_count(&self) -> usize {
+        let all = || std::thread::available_parallelism().map_or(1, usize::from);
+        self.cores.as_ref().map_or_else(all, |cores| cores.shards.len())
+    }
+
+    /// Repeats `attempt` until it succeeds, for as long as a node may take to start.
+    pub(super) fn retry<R>(&mut self, attempt: impl FnMut() -> io::Result<R>) -> Result<R, Failed> {
+        let time_max =
+            if self.program.kind.is_cassandra() { JVM_START_TIME_MAX } else { START_TIME_MAX };
+        retry_within(time_max, self.program.name, &mut self.processes, attempt)
+    }
+
     /// Starts it as a single node.
     pub(super) fn start(&mut self, single: Single) -> Result<(), Failed> {
         let ports = free_ports(2)?;
@@ -399,13 +467,23 @@ impl Server {
         self.port = settings.port;
         self.spawn((single.options)(settings), &self.dir.clone())?;
         let flags = (single.target)(settings);
-        self.variants.push(Variant { mode: "", flags, keeps: single.keeps, guarantee: None });
+        self.variants.push(Variant {
+            mode: "",
+            flags,
+            loading_flags: None,
+            keeps: single.keeps,
+            guarantee: None,
+        });
         let connect = || TcpStream::connect((Ipv4Addr::LOCALHOST, settings.port)).map(drop);
         retry(self.program.name, &mut self.processes, connect)
     }
 
     pub(super) fn subjects(&self) -> impl Iterator<Item = Subject<'_>> {
-        self.variants.iter().map(|variant| Subject { server: self, variant })
+        self.variants.iter().map(|variant| Subject {
+            server: self,
+            variant,
+            target_flags: &variant.flags,
+        })
     }
 
     /// Makes all later loads store their keys as ordered items.

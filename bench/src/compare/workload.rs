@@ -117,7 +117,7 @@ impl Workload {
         matches!(self, Self::Put1 | Self::Put16 | Self::GetDuringPut | Self::YcsbA5000)
     }
 
-    /// Fills the caches before reads in a closed loop are measured.
+    /// Fills the caches before reads in a closed loop are measured. Lets a JVM adapt its code to any workload.
     pub(super) fn warm_up(
         self,
         subject: Subject<'_>,
@@ -129,7 +129,9 @@ impl Workload {
             // server would also have a colder cache.
             let flags = format!("{} --ops {} --seed {seed}", self.flags(), args.keys.div_ceil(2));
             subject.server.supervise(|| send(subject, args, &flags))?;
-        } else if self.kind() == Loop::Closed && !self.writes() {
+        } else if (self.kind() == Loop::Closed && !self.writes())
+            || subject.server.program.kind.is_cassandra()
+        {
             self.measure(subject, args, seed)?;
         }
         Ok(())
@@ -154,14 +156,15 @@ impl Workload {
                 (reader, writer.map(|it| it.join().expect("a load does not panic")))
             })
         });
-        let ((mut run, warnings), writer) = (reader?, writer.transpose()?.map(|(run, _)| run));
+        let ((mut run, mut warnings), writer) = (reader?, writer.transpose()?.map(|(run, _)| run));
+        warnings.extend_from_slice(&subject.server.warnings);
         if writer.is_some() {
             // The server's CPU time cannot be divided between the two loads.
             run.summary.server.iter_mut().for_each(|it| it.cpu_us_per_op = None);
         }
         let memory_bytes = subject.server.memory_bytes();
-        if self.writes() {
-            // Its compaction would take the core from the next server.
+        if self.writes() || subject.server.program.kind.is_cassandra() {
+            // Its compaction or compiler would take the core from the next server.
             subject.server.wait_until_idle()?;
         }
         Ok(Round { run, writer, memory_bytes, warnings })
@@ -170,7 +173,7 @@ impl Workload {
 
 /// Writes every key once.
 pub(super) fn preload(subject: Subject<'_>, args: &CompareArgs) -> Result<(), Failed> {
-    send(subject, args, "--workload put --preload --ops 1 --depth 16").map(drop)
+    send(subject.for_loading(), args, "--workload put --preload --ops 1 --depth 16").map(drop)
 }
 
 /// Runs one load, and returns its result and warnings.

@@ -60,7 +60,7 @@ impl Event {
         span: Range<Instant>,
     ) -> Result<Instant, Failed> {
         let Testbed { server, disks, sandbox, .. } = testbed;
-        let (process, NodePorts { client, peer, .. }) =
+        let (process, NodePorts { host, client, peer, .. }) =
             (&mut server.processes[node], server.nodes[node]);
         let sent = || format!("meta skgid {}", server.groups[node]);
         let drop_packets = |matches: &[String]| {
@@ -75,10 +75,12 @@ impl Event {
             Event::Throttle => stop_periodically(process, millis(50), millis(100), span),
             Event::Stutter => stop_periodically(process, millis(300), millis(2_000), span),
             Event::Pause => stop_periodically(process, whole, whole, span),
-            Event::CutOff => drop_packets(&[sent(), format!("tcp dport {{ {client}, {peer} }}")]),
+            Event::CutOff => {
+                drop_packets(&[sent(), format!("ip daddr {host} tcp dport {{ {client}, {peer} }}")])
+            }
             Event::CutFromPeers => drop_packets(&[
                 format!("{} tcp sport != {client}", sent()),
-                format!("tcp dport {peer}"),
+                format!("ip daddr {host} tcp dport {peer}"),
             ]),
             Event::PacketLoss => drop_packets(&[sent() + " numgen random mod 100 < 5"]),
             Event::DiskStall => {

@@ -16,16 +16,30 @@ pub(super) struct Monitor {
     /// The directory of any node.
     dir: PathBuf,
     ports: Vec<u16>,
+    driver_options: String,
+    /// Where the nodes of Cassandra keep the writes that another node has missed.
+    hint_dirs: Vec<PathBuf>,
 }
 
 impl Monitor {
     pub(super) fn new(server: &Server, layout: Layout) -> Monitor {
         let ports = server.nodes.iter().map(|node| node.status).collect();
-        Monitor { program: server.program.clone(), layout, dir: server.node_dir(0), ports }
+        Monitor {
+            program: server.program.clone(),
+            layout,
+            dir: server.node_dir(0),
+            ports,
+            driver_options: server.driver_options.clone(),
+            hint_dirs: (0..layout.nodes).map(|it| server.node_dir(it).join("data/hints")).collect(),
+        }
     }
 
     /// Succeeds if every node reports a working cluster.
     pub(super) fn check_healthy(&self) -> io::Result<()> {
+        if self.program.kind.is_cassandra() {
+            let line = format!("check {} --timeout 1s", self.driver_options);
+            return self.program.run(&self.dir, &line, &[]).map(drop);
+        }
         for port in self.ports.iter().copied() {
             if !is_etcd(&self.program) {
                 self.check_status(port, "--timeout 1s")?;
@@ -40,6 +54,8 @@ impl Monitor {
     pub(super) fn check_settled(&self) -> io::Result<()> {
         if is_etcd(&self.program) {
             self.check_healthy()
+        } else if self.program.kind.is_cassandra() {
+            self.check_hints_delivered().and_then(|()| self.check_healthy())
         } else {
             self.check_status(self.ports[0], "--wait")
         }
@@ -48,7 +64,7 @@ impl Monitor {
     /// The index of the node that currently has this role.
     pub(super) fn find(&self, target: FailingNode) -> io::Result<usize> {
         let metric = match target {
-            FailingNode::Annulus => return Ok(self.ports.len() - 1),
+            FailingNode::Annulus | FailingNode::Cassandra => return Ok(self.ports.len() - 1),
             FailingNode::EtcdLeader => "\netcd_server_is_leader 1\n",
             FailingNode::EtcdFollower => "\netcd_server_is_leader 0\n",
         };
@@ -58,6 +74,17 @@ impl Monitor {
             }
         }
         Err(io::Error::other(format!("no member reports `{}`", metric.trim())))
+    }
+
+    fn check_hints_delivered(&self) -> io::Result<()> {
+        for dir in &self.hint_dirs {
+            for entry in dir.read_dir()? {
+                if entry?.path().extension().is_some_and(|extension| extension == "hints") {
+                    return Err(io::Error::other("a node has undelivered hints"));
+                }
+            }
+        }
+        Ok(())
     }
 
     fn check_status(&self, port: u16, flags: &str) -> io::Result<()> {

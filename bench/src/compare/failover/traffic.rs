@@ -1,4 +1,4 @@
-//! The application of `failover`: reads and writes on a fixed schedule, through the Rust driver or a client of etcd.
+//! The application of `failover`: reads and writes on a fixed schedule, through the client of each system.
 //!
 //! Invariant: every request that is due yields one sample, whose latency counts from the time when it was due.
 
@@ -11,10 +11,13 @@ use annulus_engine::model::rng::Rng;
 use annulus_net::client::{Access, Client, ClientOptions, Namespace, Tls, block_on};
 use futures_util::{StreamExt as _, TryStreamExt as _, future, stream};
 
+use super::cassandra_client::CassandraClient;
 use super::etcd_client::EtcdClient;
 use super::{REQUEST_TIMEOUT, is_etcd};
-use crate::compare::process::{START_TIME_MAX, failed, retry};
+use crate::compare::cluster::cassandra;
+use crate::compare::process::{START_TIME_MAX, failed, isolated_command, retry};
 use crate::compare::server::Server;
+use crate::compare::words;
 use crate::keys::mix;
 use crate::run::{Failed, is_interrupted, now, other_tls_config};
 
@@ -47,9 +50,19 @@ pub(super) struct Sample {
     pub(super) error: Option<io::Error>,
 }
 
+/// Writes every key.
+pub(super) fn load_keys(server: &mut Server) -> Result<(), Failed> {
+    if server.program.kind.is_cassandra() {
+        return cassandra::run(server, &format!("fill --keys {KEYS} --value-size {VALUE_SIZE}"));
+    }
+    let (name, loaded) = (server.program.name, Application::connect(server)?.preload());
+    loaded.map_err(|error| failed(format!("cannot load the keys into {name}: {error}")))
+}
+
 pub(super) enum Application {
     Annulus { lww: Namespace, linearizable: Namespace },
     Etcd(EtcdClient),
+    Cassandra(CassandraClient),
 }
 
 impl Application {
@@ -58,6 +71,15 @@ impl Application {
         if is_etcd(&server.program) {
             let tls = ca.map(|file| other_tls_config(file, &[b"h2"])).transpose()?;
             return Ok(Application::Etcd(EtcdClient::new(ports, tls.map(Into::into))));
+        }
+        if server.program.kind.is_cassandra() {
+            let line = format!("client {} --timeout {REQUEST_TIMEOUT:?}", server.driver_options);
+            let dir = server.node_dir(0);
+            return retry(server.program.name, &mut server.processes, || {
+                let mut command = isolated_command(&server.program.path);
+                command.args(words(&line)).current_dir(&dir);
+                CassandraClient::start(command).map(Application::Cassandra)
+            });
         }
         let addresses = ports.map(|port| format!("127.0.0.1:{port}")).collect();
         let options =
@@ -73,8 +95,7 @@ impl Application {
         })
     }
 
-    /// Writes every key.
-    pub(super) fn preload(self) -> io::Result<()> {
+    fn preload(self) -> io::Result<()> {
         let kinds = self.kinds().iter().filter(|kind| kind.is_write);
         let writes = kinds.flat_map(|kind| (0..KEYS).map(move |key| Ok((kind, key))));
         let write = async |(kind, key)| {
@@ -129,18 +150,21 @@ impl Application {
         if matches!(self, Application::Etcd(_)) { &KINDS[2..] } else { &KINDS }
     }
 
-    /// Runs requests on this thread, along with the connections to etcd. The driver has its own threads.
+    /// Runs requests on this thread, along with the connections to a rival. The Rust driver has its own threads.
     fn drive<R>(&self, requests: impl Future<Output = R>) -> io::Result<R> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let connections = async {
-            if let Application::Etcd(client) = self {
-                client.keep_connected().await;
+            match self {
+                Application::Annulus { .. } => {}
+                Application::Etcd(client) => client.keep_connected().await,
+                Application::Cassandra(client) => client.receive_replies().await?,
             }
             future::pending().await
         };
+        let requests = async { Ok(requests.await) };
         let both =
             async { future::select(pin!(requests), pin!(connections)).await.factor_first().0 };
-        Ok(runtime.block_on(both))
+        runtime.block_on(both)
     }
 
     async fn sample(&self, index: usize, due: Instant) -> Sample {
@@ -157,6 +181,7 @@ impl Application {
         let (key, mut value) = ((seed % KEYS).to_be_bytes(), [0; VALUE_SIZE]);
         Rng::new(seed).fill(&mut value);
         let exists = match self {
+            Application::Cassandra(client) => return client.call(kind.name, &key, &value).await,
             Application::Etcd(client) => client.call(&key, kind.is_write.then_some(&value)).await?,
             Application::Annulus { lww, linearizable } => {
                 let namespace = if kind.is_linearizable { linearizable } else { lww };

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Measures the figures in docs/benchmarking/figures.md, running Annulus and a rival alternately.
 
+    bench/figures.py page     regenerates the whole page; see `page --help`
     bench/figures.py [--runs 5] [--seconds 3] [--dir DIR] [--baseline PROGRAM] SECTION...
 
 Sections:
@@ -42,6 +43,7 @@ import sys
 import time
 
 from launcher import DevCluster, Node, Redis, Server, run_main, stolen_seconds, wait_until
+from published import page
 
 HERE = pathlib.Path(__file__).resolve().parent
 BIN = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", HERE.parent / "target")) / "release"
@@ -65,9 +67,9 @@ def builds():
 PORTS = ["--listen", "127.0.0.1:7801", "--peer-listen", "127.0.0.1:7802", "--admin-listen", "127.0.0.1:7803"]
 
 
-def annulus(*options, keep=None, program=ANNULUS):
+def annulus(*options, keep=None, program=None):
     path = keep or fresh("annulus")
-    return Node(program, path / "data", [*PORTS, "--cores", "0", "--shards", "1", *options])
+    return Node(program or ANNULUS, path / "data", [*PORTS, "--cores", "0", "--shards", "1", *options])
 
 
 def redis(*options):
@@ -119,7 +121,7 @@ def pair(name, ours, theirs, columns, rival="redis"):
     for column, of in columns.items():
         a, b = median(ours, of), median(theirs, of)
         say(f"| {name} | {column} | {rival} {b:.4g} ({span(theirs, of)}) "
-            f"| ours {a:.4g} ({span(ours, of)}) | {a / b:.2f} |")
+            f"| ours {a:.4g} ({span(ours, of)}) | {a / b if b else float('nan'):.2f} |")
     lost = [max(run.get("stolen", 0) for run in runs) for runs in (theirs, ours)]
     if max(lost) > 0.01:
         say(f"    the host kept up to {lost[0]:.0%} ({rival}) and {lost[1]:.0%} (ours) of the cores")
@@ -217,6 +219,8 @@ def section_rtt():
 def embed(phase, *options):
     """A phase of the engine in process, and of RocksDB."""
     results = []
+    if ARGS.keys:
+        options += ("--keys", str(ARGS.keys))
     for command in ([BENCH, "embed", phase, "--dir", str(ARGS.dir / "embed-ours"), *options],
                     ["taskset", "-c", "0", RIVALS, phase, "--dir", str(ARGS.dir / "embed-theirs"),
                      *options]):
@@ -314,8 +318,8 @@ def section_values():
                   ["--workload", "put", "--rate", "100", *large])
 
 
-def dev(*options, program=ANNULUS):
-    return DevCluster(program, fresh("dev") / "data", 7811, options)
+def dev(*options, program=None):
+    return DevCluster(program or ANNULUS, fresh("dev") / "data", 7811, options)
 
 
 def converged(cluster):
@@ -669,6 +673,8 @@ def main():
 
 
 if __name__ == "__main__":
+    if sys.argv[1:2] == ["page"]:
+        run_main(lambda: page.main(sys.argv[2:], BIN))
     parser = argparse.ArgumentParser(description=__doc__,
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("sections", nargs="+", choices=sorted(SECTIONS), metavar="SECTION")
@@ -678,5 +684,8 @@ if __name__ == "__main__":
     parser.add_argument("--baseline", metavar="PROGRAM", help="another build of annulus")
     parser.add_argument("--etcdload", default="etcdload",
                         help="a program: ENDPOINTS CLIENTS SECONDS VALUE_SIZE put PIDS")
+    parser.add_argument("--bin", type=pathlib.Path, default=BIN, help="directory of annulus and annulus-bench")
+    parser.add_argument("--keys", type=int, help="for get, periodic, sync, rtt, resp, three, engine and overwrite")
     ARGS = parser.parse_args()
+    ANNULUS, BENCH, KEYS = str(ARGS.bin / "annulus"), str(ARGS.bin / "annulus-bench"), ARGS.keys or KEYS
     run_main(main)

@@ -1,0 +1,1 @@
+"""Generates docs/benchmarking/figures.md. `bench/figures.py page` runs it."""

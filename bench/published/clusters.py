@@ -63,6 +63,9 @@ def failover(run: Runner) -> Iterator[str]:
         raise BenchmarkError(f"cannot inject {skipped['event']}: {skipped['reason']}")
     run.caveats += [line for line in report["conditions"] if line.startswith("Cassandra")]
     results = {(it["target"], it["event"]): it for it in report["results"]}
+    for node, _ in FAILING:
+        if any(it["failed"] for it in results[node, "none"]["kinds"]) and not run.is_trial:
+            raise BenchmarkError(f"requests to {node} failed without any event; use an idle or a larger machine")
     delay_ms = max(it["send_delay_us_max"] for it in results.values()) / 1000
     run.caveats.append(f"The load generator itself added up to {delay_ms:.0f} ms.")
 

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Result;
 use super::catalog::Summary;
 use super::coverage::MissingShards;
-use super::manifest::{Backup, Loss, StoredShard, load_intact};
+use super::manifest::{BACKUPS, Backup, Loss, StoredShard, list, load_intact};
 use super::target::Target;
 
 /// The losses that a new backup must record. `earlier` are the cluster's backups, oldest first.
@@ -27,7 +27,11 @@ pub(super) async fn find(
 ) -> Result<Vec<Loss>> {
     let recorded = BTreeSet::from_iter(earlier.iter().flat_map(|it| &it.losses));
     let mut losses = Vec::from_iter(recorded.into_iter().cloned());
-    losses.retain(|loss| earlier.iter().any(|it| it.entry.name == loss.backup));
+    if !losses.is_empty() {
+        // A damaged backup has not been deleted.
+        let entries = list(target, BACKUPS).await?;
+        losses.retain(|loss| entries.iter().any(|it| it.name == loss.backup));
+    }
     // Each is compared with its last complete backup, because a drive that is only missing may return.
     let incomplete = backup.incomplete_namespaces();
     let mut unchecked =
@@ -61,12 +65,17 @@ fn members(backup: &Backup) -> BTreeSet<u32> {
 fn lost_replicas(backup: &Backup, earlier: &Backup) -> usize {
     let created =
         BTreeMap::from_iter(earlier.shards.iter().map(|it| ((it.node, it.shard), it.created)));
-    let is_new = |it: &&StoredShard| created.get(&(it.node, it.shard)) != Some(&it.created);
-    let mut replaced = MissingShards::default();
+    // A drive that has returned is older than the shards that stood in for it.
+    let is_new = |it: &&StoredShard| {
+        it.created > created.get(&(it.node, it.shard)).copied().unwrap_or(earlier.wall().0)
+    };
+    let (mut replaced, mut remaining) = (MissingShards::default(), BTreeSet::new());
     for node in members(backup) {
         let (new, kept): (Vec<_>, Vec<_>) =
             backup.shards.iter().filter(|it| it.node == node).partition(is_new);
-        if !kept.is_empty() {
+        // A node that is only down has neither.
+        if new.is_empty() || !kept.is_empty() {
+            remaining.insert(node);
             new.iter().for_each(|it| replaced.insert(node, it.shard, new.len() + kept.len()));
         }
     }
@@ -74,6 +83,6 @@ fn lost_replicas(backup: &Backup, earlier: &Backup) -> usize {
         return 0;
     };
     MissingShards::union([&replaced, &interval.missing_shards])
-        .worst_case(&Vec::from_iter(members(earlier)), &interval.nodes)
+        .worst_case(&Vec::from_iter(members(earlier)), &(&interval.nodes & &remaining))
         .len()
 }

@@ -143,10 +143,11 @@ pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
 async fn check_losses(target: &Target, newest: &Backup, options: &RestoreOptions) -> Result<()> {
     let is_wanted = |loss: &&Loss| loss.namespaces.iter().any(|name| options.includes(name));
     for loss in newest.losses.iter().rev().filter(is_wanted) {
-        let before = match catalog::find(target, Some(&loss.backup)).await {
-            Err(BackupError::Negative(_)) => continue,
-            found => found?,
-        };
+        let entries = manifest::list(target, manifest::BACKUPS).await?;
+        let Some(entry) = entries.iter().find(|it| it.name == loss.backup) else { continue };
+        let advice = format!("{}, so choose a backup with --backup", loss.describe());
+        let before =
+            manifest::load(target, entry).await.map_err(|error| error.with_advice(&advice))?;
         let until_us =
             chain::reach(target, &before).await?.filter(|it| follows_in_ms(*it, &before));
         let at = until_us.map(|it| format!(" --at {}", format_time(it))).unwrap_or_default();

@@ -68,10 +68,6 @@ impl Change {
         self.removed.is_empty() && self.added.is_empty()
     }
 
-    pub(super) fn removes_any(&self) -> bool {
-        !self.removed.is_empty()
-    }
-
     fn apply(&self, namespaces: &mut Namespaces) {
         self.removed.iter().for_each(|id| drop(namespaces.remove(id)));
         namespaces.extend(self.added.iter().map(|it| (it.id, it.clone())));
@@ -84,6 +80,11 @@ pub(super) fn namespaces_at(history: &[Change], time_us: u64) -> Option<(u64, Na
     let mut namespaces = Namespaces::new();
     applied.iter().for_each(|change| change.apply(&mut namespaces));
     Some((applied.last()?.generation, namespaces))
+}
+
+/// The namespaces that existed at any time, once for each of their settings.
+pub(super) fn all_namespaces(history: &[Change]) -> Vec<StoredNamespace> {
+    history.iter().flat_map(|change| &change.added).cloned().collect()
 }
 
 /// Combines the histories of several nodes. A change counts from when the first node applied it,

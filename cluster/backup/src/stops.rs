@@ -27,7 +27,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::coverage::MissingShards;
 use super::heads::{self, Head};
-use super::history::{Change, StoredNamespace, add_quorum, combine};
+use super::history::{StoredNamespace, add_quorum, all_namespaces, combine};
 use super::interval::{Interval, NodeReport, Position, Times};
 use super::manifest::{BACKUPS, Backup, StoredFile, StoredShard, list, load, load_intact};
 use super::recorder::{Rotated, Suspended};
@@ -268,7 +268,8 @@ pub(super) fn complete(
             && previous.unwrap_or(interval).check_until(interval, &namespaces).is_ok()
     };
     let first_gap = (0..intervals.len()).rfind(is_complete).map_or(0, |index| index + 1);
-    let join_from = |cut| Some((cut, join(base, intervals.split_at(cut), &stops)?));
+    let join_from =
+        |cut| Some((cut, join(base, intervals.split_at(cut), &stops, Interval::namespaces)?));
     let Some((cut, (interval, used))) = join_from(first_gap).or_else(|| join_from(intervals.len()))
     else {
         return false;
@@ -293,11 +294,11 @@ pub(super) fn end_at_gap(
         let stops = &stops[..count];
         let open = stops.last()?.interval.as_ref()?.position.sequence;
         let stored = later.partition_point(|it| it.position.sequence < open);
+        // A restore may want a namespace that was dropped before the last of those stops.
+        let wanted = |it: &Interval| all_namespaces(&it.history);
         [stored, 0]
             .into_iter()
-            .filter_map(|end| Some((end, join(base, (kept, &later[..end]), stops)?)))
-            // The times of a joined interval hold only for the namespaces at its end.
-            .find(|(_, (interval, _))| !interval.history.iter().any(Change::removes_any))
+            .find_map(|end| Some((end, join(base, (kept, &later[..end]), stops, wanted)?)))
     });
     let Some((end, (interval, used))) = found else { return false };
     documents.truncate(gap + end);
@@ -322,11 +323,12 @@ fn replace_end(
 }
 
 /// One interval in place of `joined` that also contains the stops, and the stops that it uses. `None` unless it is
-/// complete for the namespaces for which the last of `kept` is.
+/// complete for those `wanted` namespaces for which the last of `kept` is.
 fn join<'a>(
     base: &Interval,
     (kept, joined): (&[Interval], &[Interval]),
     stops: &'a [Backup],
+    wanted: fn(&Interval) -> Vec<StoredNamespace>,
 ) -> Option<(Interval, Vec<&'a Backup>)> {
     let newest = stops.last()?.interval.as_ref()?;
     let (previous, next, instances) = match kept.last() {
@@ -368,7 +370,7 @@ fn join<'a>(
     let quorums = parts.iter().flat_map(|it| &it.quorums);
     quorums.for_each(|it| add_quorum(&mut interval.quorums, it.clone()));
 
-    let mut wanted: Vec<StoredNamespace> = interval.namespaces();
+    let mut wanted = wanted(&interval);
     wanted.retain(|it| previous.check(std::slice::from_ref(it)).is_ok());
     let are_enough = |nodes: &BTreeSet<u32>| interval.check_both(previous, nodes, &wanted).is_ok();
     if by_node.is_empty() || wanted.is_empty() || !are_enough(&interval.nodes) {

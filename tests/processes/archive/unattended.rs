@@ -182,6 +182,9 @@ fn last_writes_of_a_stopped_node_stay_restorable_after_it_loses_a_drive() {
     let node = setup.start();
     node.await_log("a backup was made");
     crate::drives::fill(&node, 30);
+    for command in [&["ns", "create", "old"][..], &["ns", "drop", "old", "--yes"]] {
+        let _ = node.cli(command).expect_code(0);
+    }
     node.terminate();
     fs::remove_dir_all(dir.path().join("b")).unwrap();
 

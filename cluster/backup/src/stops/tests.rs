@@ -5,7 +5,7 @@ use annulus_node::metadata::namespaces::Settings;
 use indicatif::ProgressBar;
 
 use super::*;
-use crate::history::Quorum;
+use crate::history::{Change, Quorum};
 use crate::manifest::{ARCHIVE, format_time};
 use crate::plan::{RestoreOptions, plan};
 use crate::recorder::{OpenArchive, ShardReport, SuspendedJournal};

@@ -142,7 +142,8 @@ pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
 /// Refuses to choose the newest backup if only an older one may have some of the wanted keys.
 async fn check_losses(target: &Target, newest: &Backup, options: &RestoreOptions) -> Result<()> {
     let is_wanted = |loss: &&Loss| loss.namespaces.iter().any(|name| options.includes(name));
-    for loss in newest.losses.iter().rev().filter(is_wanted) {
+    let mut choices = Vec::new();
+    for loss in newest.losses.iter().filter(is_wanted) {
         let entries = manifest::list(target, manifest::BACKUPS).await?;
         let Some(entry) = entries.iter().find(|it| it.name == loss.backup) else { continue };
         let advice = format!("{}, so choose a backup with --backup", loss.describe());
@@ -151,15 +152,20 @@ async fn check_losses(target: &Target, newest: &Backup, options: &RestoreOptions
         let until_us =
             chain::reach(target, &before).await?.filter(|it| follows_in_ms(*it, &before));
         let at = until_us.map(|it| format!(" --at {}", format_time(it))).unwrap_or_default();
-        return Err(BackupError::Usage(format!(
-            "cannot choose a backup: {}. For the last state before the loss, use `--backup {}{at}`. For the newest \
-             backup, which may lack those keys, add `--backup {}`",
+        choices.push(format!(
+            "{}. For the last state before that loss, use `--backup {}{at}`",
             loss.describe(),
-            before.name,
-            newest.name
-        )));
+            before.name
+        ));
     }
-    Ok(())
+    if choices.is_empty() {
+        return Ok(());
+    }
+    Err(BackupError::Usage(format!(
+        "cannot choose a backup: {}. For the newest backup, which may lack those keys, add `--backup {}`",
+        choices.join(". Further "),
+        newest.name
+    )))
 }
 
 /// Whether a time still follows the backup when it is printed in milliseconds.

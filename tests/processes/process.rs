@@ -86,9 +86,12 @@ fn node_outlives_the_reader_of_its_log() {
     let reader = pipe(&path);
     let server = logging_to(&path, setup(&dir));
     drop(reader);
-    // Closing a terminal also sends SIGHUP.
-    server.signal(libc::SIGHUP);
-    eventually("what nobody reads is counted", SOON, || lines_lost(&server) > 0);
+    // Closing a terminal also sends SIGHUP. A child of another test holds the reader until its `exec`, so the first
+    // line may still be written.
+    eventually("what nobody reads is counted", SOON, || {
+        server.signal(libc::SIGHUP);
+        lines_lost(&server) > 0
+    });
     server.namespace().put(b"key", b"value").unwrap();
     // A log collector that reconnects is informed that lines are missing.
     let mut reader = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&path).unwrap();

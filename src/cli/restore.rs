@@ -56,6 +56,9 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
                 plan.backup.name
             ));
         }
+        for loss in plan.losses() {
+            print_error(&format!("warning: {loss}; this restore uses a later backup"));
+        }
         let users = match arguments.users {
             true => {
                 let time_us = (options.point != Point::Backup).then_some(plan.time_us);

@@ -426,14 +426,23 @@ fn backup_before_a_loss_neither_expires_nor_is_passed_over() {
         30
     );
 
-    let _ = annulus(["backup", "delete", target, "--backup", whole]).expect_code(0);
-    let _ = restore(&["--ns", "default=new"]).expect_code(0);
-    assert!(!node.cli(&["backup", target]).expect_code(0).stderr.contains("lost"));
-
     // The node keeps its target when it loses its last original drive.
     node.terminate();
     fs::remove_dir_all(dir.path().join("a")).unwrap();
     let node = setup.start();
     await_health(&node);
-    assert!(node.cli(&["backup", target]).expect_code(0).stderr.contains("may be lost"));
+    let newest = node.cli(&["backup", target]).expect_code(0).json();
+    let newest = newest["name"].as_str().unwrap();
+    let restore = |more: &[&str]| node.cli(&[&["restore", target], more].concat());
+    let warnings = restore(&["--ns", "default=rest", "--backup", newest]).expect_code(0).stderr;
+    assert_eq!(warnings.matches("may be lost").count(), 2, "{warnings}");
+
+    let listed = annulus(["backup", "list", target, "--json"]).expect_code(0).json();
+    for backup in listed["backups"].as_array().unwrap().iter().rev().skip(1) {
+        assert!(restore(&["--ns", "default=new"]).expect_code(2).stderr.contains("may be lost"));
+        let name = backup["name"].as_str().unwrap();
+        let _ = annulus(["backup", "delete", target, "--backup", name]).expect_code(0);
+    }
+    let _ = restore(&["--ns", "default=new"]).expect_code(0);
+    assert!(!node.cli(&["backup", target]).expect_code(0).stderr.contains("lost"));
 }

@@ -244,7 +244,12 @@ impl Listing {
         let mut by_cluster: Vec<&Summary> = Vec::new();
         for backup in &self.backups {
             let last = by_cluster.iter_mut().rfind(|it| it.cluster == backup.cluster);
-            match last.filter(|it| !backup.directories.is_other_cluster(&it.directories)) {
+            // After two losses, a backup may share no directory with the one that was kept from before the first.
+            let follows = |it: &Summary| {
+                backup.losses.iter().any(|loss| loss.backup == it.entry.name)
+                    || !backup.directories.is_other_cluster(&it.directories)
+            };
+            match last.filter(|it| follows(it)) {
                 Some(last) => *last = backup,
                 None => by_cluster.push(backup),
             }

@@ -68,6 +68,15 @@ impl Plan {
         self.namespaces.iter().map(|(_, name)| name.clone()).collect()
     }
 
+    /// Describes each loss of drives that has taken keys from the chosen namespaces before the backup.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn losses(&self) -> Vec<String> {
+        let is_chosen =
+            |loss: &&Loss| self.namespaces.iter().any(|it| loss.namespaces.contains(&it.0.name));
+        self.backup.losses.iter().filter(is_chosen).map(Loss::describe).collect()
+    }
+
     /// How to request this state explicitly.
     fn advice(&self) -> String {
         let is_backup =

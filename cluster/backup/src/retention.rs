@@ -87,7 +87,8 @@ pub(super) async fn apply(
     let (mut old_backups, mut oldest_moment) = (Vec::new(), newest.moment);
     let mut pending = Pending::load(target, cluster).await?;
     let mut removal = Removal::default();
-    for loss in &newest.losses {
+    // The warning names the oldest, whose backup has the most keys.
+    for loss in newest.losses.iter().rev() {
         let index = own.iter().position(|it| it.entry.name == loss.backup);
         if index.is_some_and(|index| std::mem::take(&mut expired[index])) {
             removal.warning = Some(format!(

@@ -32,6 +32,8 @@ pub(crate) struct Drive {
     pub(crate) state: DiskState,
     /// The epoch of the last schema that this process has stored here. It is locked during the write.
     pub(crate) saved_epoch: futures_util::lock::Mutex<u64>,
+    /// The revision of the Redis slot maps that this process has stored here.
+    pub(crate) saved_maps_revision: AtomicU64,
 }
 
 /// The space of a drive. Directories on the same file system share it.

@@ -6,6 +6,7 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 
 use annulus_config::durable;
 use annulus_node::RedisMapReaders;
@@ -22,15 +23,19 @@ pub(crate) fn load(dirs: &[PathBuf], readers: &RedisMapReaders) {
     }
 }
 
-/// Writes the file if its content has changed and the drive works.
+/// Writes the file if the record has changed and the drive works.
 pub(crate) fn save(drive: &Drive, readers: &RedisMapReaders) {
-    let dir = drive.dir();
-    if let Some(bytes) = readers.export()
+    let (dir, revision) = (drive.dir(), readers.revision());
+    if revision != drive.saved_maps_revision.load(Ordering::Relaxed)
         && drive.state.faults().breakdown().is_none()
         && drive.directory.is_in_place().unwrap_or(false)
-        && fs::read(dir.join(FILE_NAME)).ok().as_ref() != Some(&bytes)
-        && let Err(error) = durable::replace(dir, FILE_NAME, &bytes, durable::SECRET)
+        && let Some(bytes) = readers.export()
     {
-        tracing::debug!(dir = %dir.display(), %error, "cannot store the record of Redis slot maps");
+        match durable::replace(dir, FILE_NAME, &bytes, durable::SECRET) {
+            Ok(()) => drive.saved_maps_revision.store(revision, Ordering::Relaxed),
+            Err(error) => {
+                tracing::debug!(dir = %dir.display(), %error, "cannot store the record of Redis slot maps");
+            }
+        }
     }
 }

@@ -276,7 +276,15 @@ fn drives_of(locked: Vec<DataDirectory>, locations: &[usize], volumes: &Volumes)
         }));
         let (state, saved_epoch) = (DiskState::default(), 0.into());
         let links = linked::find(directory.path(), &shards, device);
-        drives.push(Drive { directory, shards, links, file_system, state, saved_epoch });
+        drives.push(Drive {
+            directory,
+            shards,
+            links,
+            file_system,
+            state,
+            saved_epoch,
+            saved_maps_revision: 0.into(),
+        });
     }
     drives.sort_by_key(|drive| drive.shards[0]);
     drives

@@ -114,7 +114,7 @@ class Cluster:
         return has_all and all(map(self.is_confirmed, self.nodes))
 
     def is_confirmed(self, node: int) -> bool:
-        """A node counts keys, or asks for a reload of the map, only after the others have confirmed that map."""
+        """A node counts keys, or reports an outdated map, only after the others have confirmed its map."""
         try:
             return isinstance(self.send(node, "DBSIZE"), int)
         except redis.RedisError as error:

@@ -21,8 +21,6 @@ use serde::{Deserialize, Serialize};
 /// With these limits, the whole record fits into one message.
 const MAPS_MAX: usize = 32;
 const READS_MAX: usize = 4096;
-/// For so long after a refused count, a read of the map is taken to come from the process that was refused.
-const RELOAD_US_MAX: u64 = 3_000_000;
 /// For so long after a reader has read a newer map, another of its processes may still use the older one.
 pub(crate) const SUPERSEDED_US_MAX: u64 = 24 * 3_600_000_000;
 
@@ -32,12 +30,17 @@ pub(crate) const SUPERSEDED_US_MAX: u64 = 24 * 3_600_000_000;
 pub struct RedisMapReaders(Mutex<MapReads>);
 
 impl RedisMapReaders {
-    /// The record for the next start; `None` if it is empty. A repeated read of a map does not change it.
+    /// The record for the next start; `None` if it is empty.
     #[doc(hidden)]
     pub fn export(&self) -> Option<Vec<u8>> {
-        let mut record = self.lock().extract(None);
-        record.reads.values_mut().for_each(|it| it.1 = it.0);
+        let record = self.lock().clone();
         serde_json::to_vec(&record).ok().filter(|_| !record.maps.is_empty())
+    }
+
+    /// Increases whenever the record changes. It is 0 while the record is empty.
+    #[doc(hidden)]
+    pub fn revision(&self) -> u64 {
+        self.lock().revision
     }
 
     /// Merges an exported record.
@@ -60,24 +63,13 @@ impl RedisMapReaders {
 pub(crate) struct MapReads {
     /// By the [`checksum`] of their nodes.
     maps: BTreeMap<u32, SlotMap>,
-    /// By the reader and the map.
+    /// When a reader changed to a map.
     #[serde(with = "entries")]
-    reads: BTreeMap<(Reader, u32), ReadTimes>,
-    /// The counts that this node has refused recently.
+    reads: BTreeMap<(Reader, u32), u64>,
+    /// Counts the merges that have changed this copy.
     #[serde(skip)]
-    refusals: BTreeMap<Reader, RefusedCount>,
+    revision: u64,
 }
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct RefusedCount {
-    at_us: u64,
-    /// The reader's last read of the current map at that time.
-    read: Option<ReadTimes>,
-}
-
-/// When a reader changed to a map, and when it last read that map.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct ReadTimes(u64, u64);
 
 /// The clients that a node cannot distinguish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -118,24 +110,21 @@ impl MapReads {
         if let Some(newest) = self.maps().max_by_key(|it| it.read_us) {
             let last = self.history(|it| Some(it) == reader).first().map(|(_, map)| *map);
             if newest.nodes == map.nodes && last == Some(newest) {
-                if let Some(times) = reader.and_then(|it| self.reads.get_mut(&(it, id))) {
-                    times.1 = times.1.max(map.read_us);
-                }
                 return false;
             }
             // The clock of another node may be ahead.
             map.read_us = map.read_us.max(newest.read_us.saturating_add(1));
         }
 
-        let reads =
-            reader.map(|it| ((it, id), ReadTimes(map.read_us, map.read_us))).into_iter().collect();
+        let reads = reader.map(|it| ((it, id), map.read_us)).into_iter().collect();
         self.merge(MapReads { maps: [(id, map)].into(), reads, ..MapReads::default() });
         true
     }
 
     pub(crate) fn merge(&mut self, other: MapReads) {
-        keep_greatest(&mut self.maps, other.maps, MAPS_MAX);
-        keep_greatest(&mut self.reads, other.reads, READS_MAX);
+        let has_new_maps = keep_greatest(&mut self.maps, other.maps, MAPS_MAX);
+        let has_new_reads = keep_greatest(&mut self.reads, other.reads, READS_MAX);
+        self.revision += u64::from(has_new_maps || has_new_reads);
     }
 
     /// All maps, and the reads from this address. For `None`, the whole record.
@@ -151,18 +140,6 @@ impl MapReads {
 
     pub(crate) fn maps(&self) -> impl Iterator<Item = &SlotMap> {
         self.maps.values()
-    }
-
-    /// Whether this reader has answered a refused count by reading the map of these nodes. That admits one count, because
-    /// its other processes may still use an older map. Otherwise this records a refusal.
-    pub(crate) fn admit_count(&mut self, reader: Reader, nodes: &[u32], now_us: u64) -> bool {
-        self.refusals.retain(|_, it| now_us.abs_diff(it.at_us) < RELOAD_US_MAX);
-        let read = self.reads.get(&(reader, checksum(nodes))).copied();
-        let has_reloaded = self.refusals.remove(&reader).is_some_and(|it| it.read < read);
-        if !has_reloaded && self.refusals.len() < READS_MAX {
-            self.refusals.insert(reader, RefusedCount { at_us: now_us, read });
-        }
-        has_reloaded
     }
 
     /// The maps that exactly this reader has ever read.
@@ -189,7 +166,7 @@ impl MapReads {
     fn history(&self, includes: impl Fn(Reader) -> bool) -> Vec<(u64, &SlotMap)> {
         let reads = self.reads.iter().filter(|((reader, _), _)| includes(*reader));
         let mut history: Vec<_> =
-            reads.filter_map(|((_, id), at)| Some((at.0, self.maps.get(id)?))).collect();
+            reads.filter_map(|((_, id), at)| Some((*at, self.maps.get(id)?))).collect();
         history.sort_unstable_by_key(|it| Reverse(*it));
         history
     }
@@ -207,14 +184,17 @@ impl MapReads {
     }
 }
 
+/// Returns whether `other` contained a new or greater value.
 fn keep_greatest<K: Ord + Copy, V: Ord>(
     own: &mut BTreeMap<K, V>,
     other: BTreeMap<K, V>,
     count_max: usize,
-) {
+) -> bool {
+    let mut has_changed = false;
     for (key, value) in other {
         if own.get(&key).is_none_or(|known| *known < value) {
             own.insert(key, value);
+            has_changed = true;
         }
     }
     while own.len() > count_max
@@ -222,20 +202,23 @@ fn keep_greatest<K: Ord + Copy, V: Ord>(
     {
         own.remove(&least);
     }
+    has_changed
 }
 
-/// Serializes the reads as a list, because the keys of a JSON object must be strings.
+/// Serializes the reads as a list, because the keys of a JSON object must be strings. The format has a second time for
+/// each read, which is ignored.
 mod entries {
     use serde::{Deserialize as _, Deserializer, Serializer};
 
-    type Reads = std::collections::BTreeMap<(super::Reader, u32), super::ReadTimes>;
+    type Reads = std::collections::BTreeMap<(super::Reader, u32), u64>;
 
     pub(super) fn serialize<S: Serializer>(reads: &Reads, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(reads)
+        to.collect_seq(reads.iter().map(|(key, at)| (key, [at, at])))
     }
 
     pub(super) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Reads, D::Error> {
-        Vec::deserialize(from).map(Reads::from_iter)
+        let reads = Vec::<(_, [u64; 2])>::deserialize(from)?;
+        Ok(reads.into_iter().map(|(key, [at, _])| (key, at)).collect())
     }
 }
 
@@ -257,7 +240,10 @@ mod tests {
         let [mut first, mut second] = records.clone();
         first.merge(records[1].clone());
         second.merge(records[0].clone());
-        assert!(first == serde_json::from_value(serde_json::json!(second)).unwrap());
+        let second: MapReads = serde_json::from_value(serde_json::json!(second)).unwrap();
+        assert!(first.maps == second.maps && first.reads == second.reads);
+        first.merge(second);
+        assert_eq!(first.revision, records[0].revision + 1);
         assert_eq!((first.maps.len(), first.reads.len()), (MAPS_MAX, READS_MAX));
     }
 }

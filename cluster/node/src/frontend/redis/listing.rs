@@ -5,7 +5,7 @@
 //! own slots only while no client has read a map that lacks one of them. Otherwise, one node that all clients know lists
 //! every key, and the others list none. The joined replies are then exact with an old map as well as with the current one.
 //! After a rolling restart, no node may be in all maps. Each map that the client may use and that lacks the chosen node then
-//! gets a substitute, so keys can be repeated, but not missed.
+//! gets a substitute, so keys can be repeated, but not missed. No count is right for all maps, so a substitute refuses DBSIZE.
 //!
 //! A library that has read no map is either a plain client, or holds a map that the nodes have forgotten. Every node lists
 //! all keys for it.
@@ -35,10 +35,8 @@ pub(super) enum Contribution {
     Slots(Share),
     All,
     Nothing,
-    /// All keys, although other nodes may list some too.
+    /// All keys, although other nodes may list some too. DBSIZE fails.
     Overlapping,
-    /// All keys, in case that the client uses a superseded map or none. Only the keys of the share are counted.
-    Precaution(Option<Share>),
 }
 
 /// What a node knows about a listing, apart from the maps that were read.
@@ -84,7 +82,7 @@ pub(super) fn request<D: Disk, R: Runtime>(
         nodes.confirm(cx, &mut handler.replication.forwards, client.map(|it| it.address), deadline);
     let readers = Arc::clone(&cx.network.map_readers);
     cx.spawn(async move {
-        let decided = confirmed.await.map(|()| listing.decide(&mut readers.lock()));
+        let decided = confirmed.await.map(|()| listing.decide(&readers.lock()));
         Done::Admin {
             origin,
             reply: decided.map(|it| serde_json::json!(it).to_string().into_bytes()),
@@ -93,22 +91,11 @@ pub(super) fn request<D: Disk, R: Runtime>(
 }
 
 impl Listing {
-    fn decide(&self, reads: &mut MapReads) -> Contribution {
+    fn decide(&self, reads: &MapReads) -> Contribution {
         // Without a name, it may be redis-cli in a script that visits each node and expects each key once.
         let has_no_map =
             self.client.is_some_and(|it| it.library != 0 && reads.read_by(it).is_empty());
-        match self.divide(reads) {
-            // A count cannot be right for both maps, so DBSIZE fails until the client has reloaded its map.
-            precaution @ Contribution::Precaution(_) if self.is_count => {
-                match self.client.is_some_and(|it| reads.admit_count(it, &self.live, self.now_us)) {
-                    true => precaution,
-                    false => Contribution::Overlapping,
-                }
-            }
-            Contribution::Slots(share) if has_no_map => Contribution::Precaution(Some(share)),
-            Contribution::Nothing if has_no_map => Contribution::Precaution(None),
-            contribution => contribution,
-        }
+        if has_no_map && !self.is_count { Contribution::Overlapping } else { self.divide(reads) }
     }
 
     /// The contribution for a client that asks all nodes of its map.
@@ -126,10 +113,11 @@ impl Listing {
         }
         // While a node is down, slots would have to be divided anew at its return, possibly during a listing.
         if !self.are_maps_exchanged || !(self.is_any_down || reads.maps().any(lacks_a_node)) {
-            return match held.iter().copied().position(lacks_a_node) {
-                Some(0) => Contribution::Overlapping,
-                Some(_) => Contribution::Precaution(Some(share)),
-                None => Contribution::Slots(share),
+            let is_outdated = held.iter().copied().any(lacks_a_node);
+            return if is_outdated {
+                Contribution::Overlapping
+            } else {
+                Contribution::Slots(share)
             };
         }
         if has_tag(share) {
@@ -142,12 +130,12 @@ impl Listing {
         let chosen = reads.best_known(&self.live).expect("this node is up");
         let substitutes =
             |map: &&SlotMap| !map.contains(chosen) && self.substitute(map) == Some(self.own);
-        if chosen == self.own || held.first().is_some_and(substitutes) {
+        if chosen == self.own {
             Contribution::All
         } else if held.iter().any(|map| substitutes(map) && self.may_use(map))
             || self.may_have_dropped(chosen, reads)
         {
-            Contribution::Precaution(None)
+            Contribution::Overlapping
         } else {
             Contribution::Nothing
         }
@@ -183,6 +171,21 @@ mod tests {
         Reader { address: [client; 4].into(), library: 0 }
     }
 
+    /// A DBSIZE while three nodes are up.
+    fn count_on(own: u32, client: Reader) -> Listing {
+        Listing {
+            own,
+            live: vec![1, 2, 3],
+            is_any_down: false,
+            are_maps_exchanged: true,
+            client: Some(client),
+            used_slots: 0..0,
+            pattern: b"*".to_vec(),
+            is_count: true,
+            now_us: 0,
+        }
+    }
+
     /// How often a client that asks these nodes receives the key `{foo}`, once three nodes are up.
     fn copies(
         reads: &MapReads,
@@ -192,19 +195,13 @@ mod tests {
         are_maps_exchanged: bool,
     ) -> usize {
         let lists = |own: &&u32| {
-            let (live, client, pattern) = (vec![1, 2, 3], Some(reader(client)), pattern.into());
             let listing = Listing {
-                own: **own,
-                live,
-                is_any_down: false,
                 are_maps_exchanged,
-                client,
-                used_slots: 0..0,
-                pattern,
+                pattern: pattern.into(),
                 is_count: false,
-                now_us: 0,
+                ..count_on(**own, reader(client))
             };
-            match listing.decide(&mut reads.clone()) {
+            match listing.decide(reads) {
                 Contribution::Slots(share) => share.contains(b"{foo}"),
                 other => other != Contribution::Nothing,
             }
@@ -245,24 +242,28 @@ mod tests {
     }
 
     #[test]
-    fn only_a_reload_that_follows_a_refusal_admits_a_count() {
-        let (mut reads, nodes) = (MapReads::default(), [1, 2, 3]);
-        let steps = [
-            (1, true, false),
-            (2, false, false),
-            (3, true, true),
-            (4, true, false),
-            (9, true, false),
-        ];
-        for (second, reloads, is_admitted) in steps {
-            let read_us = second * 1_000_000;
-            if reloads {
+    fn count_is_exact_or_refused_for_every_map_that_a_host_has_read() {
+        let maps: [&[u32]; 4] = [&[1, 2, 3], &[1, 2], &[1, 3], &[2, 3]];
+        for sequence in 0..1024 {
+            let read = [1, 4, 16, 64, 256].map(|digit| maps[sequence / digit % 4]);
+            let mut reads = MapReads::default();
+            for nodes in read {
                 reads.note(
                     Some(reader(1)),
-                    SlotMap { is_majority: true, read_us, nodes: nodes.to_vec() },
+                    SlotMap { is_majority: true, read_us: 0, nodes: nodes.to_vec() },
                 );
             }
-            assert_eq!(reads.admit_count(reader(1), &nodes, read_us), is_admitted, "{second}");
+            let thirds = |own: &u32| match count_on(*own, reader(1)).decide(&reads) {
+                Contribution::Slots(_) => Some(1),
+                Contribution::All => Some(3),
+                Contribution::Nothing => Some(0),
+                Contribution::Overlapping => None,
+            };
+            let has_common_node = (1..=3).any(|node| read.iter().all(|it| it.contains(&node)));
+            for nodes in read {
+                let sum: Option<u32> = nodes.iter().map(thirds).sum();
+                assert!(sum.map_or(!has_common_node, |it| it == 3), "{read:?} {nodes:?}: {sum:?}");
+            }
         }
     }
 
@@ -275,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn precaution_ends_after_a_day_or_when_the_keys_exclude_the_old_map() {
+    fn substitution_ends_after_a_day_or_when_the_keys_exclude_the_old_map() {
         let mut reads = MapReads::default();
         for nodes in [vec![2, 3], vec![1, 3], vec![1, 2], vec![1, 2, 3]] {
             reads.note(Some(reader(1)), SlotMap { is_majority: true, read_us: 0, nodes });
@@ -289,20 +290,8 @@ mod tests {
             SlotMap { is_majority: true, read_us: 3_600_000_000, nodes: vec![1, 2, 3] },
         );
         let decide = |client, used_slots, hours: u64| {
-            let (live, client, pattern, now_us) =
-                (vec![1, 2, 3], Some(client), b"*".to_vec(), hours * 3_600_000_000);
-            Listing {
-                own: 2,
-                live,
-                is_any_down: false,
-                are_maps_exchanged: true,
-                client,
-                used_slots,
-                pattern,
-                is_count: true,
-                now_us,
-            }
-            .decide(&mut reads.clone())
+            Listing { used_slots, now_us: hours * 3_600_000_000, ..count_on(2, client) }
+                .decide(&reads)
         };
         assert_eq!(decide(reader(1), 10..8000, 1), Contribution::Overlapping);
         assert_eq!(decide(reader(1), 10..8000, 23), Contribution::Overlapping);

@@ -44,8 +44,8 @@ const _: () = assert!(HAS_SHARE == CURSOR_MAX && MEMBERS_MAX <= 1 << SHARE_FIELD
 const NAMES_SIZE_MAX: usize = 4 << 20;
 /// Further nodes do not raise that limit, because a reply is held in memory as a whole.
 const SHARING_NODES_MAX: usize = 8;
-const NOT_COUNTED: &str = "CLUSTERDOWN cannot count keys: the slot map has changed; reload it with CLUSTER SLOTS, and \
-    repeat the command on all nodes, or use the `redis-listen` port";
+const NOT_COUNTED: &str = "CLUSTERDOWN cannot count keys: the client may be using an outdated slot map; use the \
+    `redis-listen` port, or count the distinct keys that SCAN returns from all nodes";
 
 /// What a key holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -174,12 +174,7 @@ impl Walk {
         answer: Result<&[u8], &Failure<'_>>,
         reply: &mut Reply<'_>,
     ) -> bool {
-        let contribution = match answer.ok().and_then(|body| serde_json::from_slice(body).ok()) {
-            Some(Contribution::Precaution(counted)) if self.verb == Verb::Dbsize => {
-                Some(counted.map_or(Contribution::Nothing, Contribution::Slots))
-            }
-            other => other,
-        };
+        let contribution = answer.ok().and_then(|body| serde_json::from_slice(body).ok());
         match (std::mem::replace(&mut self.division, Division::Settled), contribution) {
             (Division::Unknown, Some(Contribution::All)) => {}
             (Division::Unknown, Some(Contribution::Nothing)) => return self.finish(None, reply),

@@ -95,7 +95,7 @@ impl Transfer {
         while let Some(option) = options.next() {
             match option.to_ascii_uppercase().as_slice() {
                 b"REPLACE" => keeps_other = false,
-                b"DB" => match options.next().and_then(parse_integer) {
+                b"DB" => match parse_integer(options.next().ok_or("ERR syntax error")?) {
                     Some(number) if number == i64::from(database) => {}
                     Some(_) => return Err("ERR COPY to another database is not supported"),
                     None => return Err("ERR value is not an integer or out of range"),

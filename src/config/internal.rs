@@ -1,6 +1,6 @@
 //! What the server and the command line share. It is not offered to programs, and may change in any release.
 
-pub mod log_owner;
+pub mod owner_marker;
 
 /// The file that lists the drives of a node, in each of its data directories.
 pub const DRIVE_TABLE_NAME: &str = "DRIVES";

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::Path;
 
-use annulus_config::internal::log_owner;
+use annulus_config::internal::owner_marker;
 use annulus_engine::disk::{Disk, OpenMode};
 use annulus_engine::error::Error;
 use annulus_engine::identity;
@@ -45,7 +45,7 @@ pub(super) fn inspect<W: Write>(dir: &Path, report: &mut Report<'_, W>) -> io::R
     inspect_tables(&dir.join(TABLE_DIR), owner, replayed.as_ref(), report)?;
     let (released, logged) =
         replayed.map_or((Lsn::ZERO, Lsn::ZERO), |it| (it.layout.released, it.layout.logged));
-    if let Err(error) = log_owner::check(dir, &identity) {
+    if let Err(error) = owner_marker::check(dir, &identity) {
         return report.damage(&error);
     }
     let of = LogIdentity { cluster: identity.cluster, shard: identity.shard };

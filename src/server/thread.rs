@@ -149,7 +149,7 @@ pub(crate) async fn run(
         true => error.into(),
         false => NodeError::of_replica(error, &dir, identity.shard_count),
     })?;
-    if let Err(error) = annulus_config::internal::log_owner::mark(&dir, shard.identity()) {
+    if let Err(error) = annulus_config::internal::owner_marker::mark(&dir, shard.identity()) {
         tracing::warn!(%error, shard = index, "cannot record the owner of the commit log");
     }
     shard.share_space(Arc::clone(&own_drive.file_system.claims));

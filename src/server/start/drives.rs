@@ -57,7 +57,7 @@ pub(crate) fn configure(given: &Config) -> Result<(Arc<Config>, ListedDrives), N
         tracing::error!(dir = %dir.display(), %reason, "starting without a drive");
     }
     let found = Inventory::read(&usable)?;
-    usable.iter().try_for_each(|dir| inventory::check_log_owners(dir))?;
+    usable.iter().try_for_each(|dir| inventory::check_owner_markers(dir))?;
     let primary = loss::locations(&found, &skipped, given)?.first().copied().flatten().unwrap_or(0);
     Ok((
         Arc::new(Config { data_dir: usable[primary].clone(), ..given.clone() }),

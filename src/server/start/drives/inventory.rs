@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use annulus_backup::mounts::{Mount, mount_of, resolved};
 use annulus_config::SHARDS_MAX;
 use annulus_config::boots::Boots;
-use annulus_config::internal::log_owner;
+use annulus_config::internal::owner_marker;
 use annulus_engine::identity::{self, Identity};
 use annulus_engine::recover::LOG_DIR;
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
@@ -169,7 +169,7 @@ impl<'a> Inventory<'a> {
             let is_empty = match path.join(LOG_DIR).read_dir() {
                 Ok(entries) => entries
                     .flatten()
-                    .all(|it| log_owner::is_marker(&it.file_name().to_string_lossy())),
+                    .all(|it| owner_marker::is_marker(&it.file_name().to_string_lossy())),
                 Err(error) => error.kind() == io::ErrorKind::NotFound,
             };
             if is_empty && (boots.has_opened(number) || lineage.current.boot_epoch > 0) {
@@ -247,8 +247,8 @@ impl<'a> Inventory<'a> {
 }
 
 /// Refuses a shard with the commit log of another one. Later steps report an unreadable identity.
-pub(super) fn check_log_owners(dir: &Path) -> Result<(), NodeError> {
-    let check = |it: &Identity| log_owner::check(&dir.join(dir_name(it.shard as usize)), it);
+pub(super) fn check_owner_markers(dir: &Path) -> Result<(), NodeError> {
+    let check = |it: &Identity| owner_marker::check(&dir.join(dir_name(it.shard as usize)), it);
     Ok(identities_in(dir).unwrap_or_default().iter().try_for_each(check)?)
 }
 

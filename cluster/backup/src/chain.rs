@@ -9,7 +9,7 @@ use futures_util::{StreamExt as _, stream};
 use super::heads::{self, Head};
 use super::interval::{Interval, Position};
 use super::manifest::{Backup, Entry, list_archive, load, load_file};
-use super::selection::{Point, Refusal, select};
+use super::selection::{Point, first_gap, select};
 use super::target::Target;
 use super::{BackupError, Result, legacy, stops};
 
@@ -279,13 +279,11 @@ pub async fn reach(target: &Target, backup: &Backup) -> Result<Option<u64>> {
 }
 
 /// The intervals before the first gap.
-fn complete_intervals<'a>(base: &Interval, mut later: &'a [Interval]) -> &'a [Interval] {
-    while let Err(Refusal::Gap(index, _)) =
-        select(base, later, Point::Latest).and_then(|it| it.check(&it.namespaces))
-    {
-        later = &later[..index];
-    }
-    later
+fn complete_intervals<'a>(base: &Interval, later: &'a [Interval]) -> &'a [Interval] {
+    let refusal_of = |first: &[Interval]| {
+        select(base, first, Point::Latest).and_then(|it| it.check(&it.namespaces)).err()
+    };
+    &later[..first_gap(later, refusal_of).0]
 }
 
 /// Whether the archive contains writes that the backup does not.

@@ -17,7 +17,7 @@ use super::history::StoredNamespace;
 use super::interval::{Interval, Position};
 use super::manifest::{self, Backup, Loss, format_time};
 use super::nodes::name_nodes;
-use super::selection::{Point, Refusal, Selection, is_ambiguous, reaches, select};
+use super::selection::{Point, Refusal, Selection, first_gap, is_ambiguous, reaches, select};
 use super::target::Target;
 use super::{BackupError, Connector, Result};
 
@@ -151,9 +151,12 @@ pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
 /// Refuses to choose the newest backup if only an older one may have some of the wanted keys.
 async fn check_losses(target: &Target, newest: &Backup, options: &RestoreOptions) -> Result<()> {
     let is_wanted = |loss: &&Loss| loss.namespaces.iter().any(|name| options.includes(name));
+    if !newest.losses.iter().any(|loss| is_wanted(&loss)) {
+        return Ok(());
+    }
+    let entries = manifest::list(target, manifest::BACKUPS).await?;
     let mut choices = Vec::new();
     for loss in newest.losses.iter().filter(is_wanted) {
-        let entries = manifest::list(target, manifest::BACKUPS).await?;
         let Some(entry) = entries.iter().find(|it| it.name == loss.backup) else { continue };
         let advice = format!("{}, so choose a backup with --backup", loss.describe());
         let before =
@@ -388,23 +391,11 @@ async fn plan_from(
         }
     };
     check_complete(&backup, options).map_err(UnusableBackup::TryOlder)?;
-    if let (Point::Time(_), Err(refusal)) =
-        (point, select_complete(base, &chain.intervals, options)?.map(drop))
-    {
-        let refusal = use_stops(target, &backup, &mut chain, options, refusal).await?;
-        if select_complete(base, &chain.intervals, options)?.is_err() {
-            return Err(explain(&refusal, &backup, &chain, options));
-        }
-    }
     let mut count = chain.intervals.len();
     if point == Point::Latest {
         // The archive of a cluster that was lost node by node ends with incomplete documents.
-        let mut refusal = Refusal::ArchiveEnds;
-        while let Err(gap @ Refusal::Gap(index, _)) =
-            select_complete(base, &chain.intervals[..count], options)?
-        {
-            (refusal, count) = (gap, index);
-        }
+        let refusal;
+        (count, refusal) = first_gap(&chain.intervals, |it| refusal_of(base, it, options));
         let after_gap = || chain.documents.iter().zip(&chain.intervals).skip(count);
         let is_complete =
             |it: &Interval| !it.nodes.is_empty() && it.check(&it.namespaces()).is_ok();
@@ -412,12 +403,22 @@ async fn plan_from(
             || chain.has_lost_end
             || chain.is_followed(target, &backup.cluster, |_| true).await?
         {
+            // An unknown namespace is reported first.
+            drop(select_complete(base, &chain.intervals[..count], options)?);
             let refusal = use_stops(target, &backup, &mut chain, options, refusal).await?;
             return Err(explain(&refusal, &backup, &chain, options));
         }
     }
-    let (selection, namespaces) = select_complete(base, &chain.intervals[..count], options)?
-        .map_err(|refusal| explain(&refusal, &backup, &chain, options))?;
+    let selected = match select_complete(base, &chain.intervals[..count], options)? {
+        Err(refusal) if matches!(point, Point::Time(_)) => {
+            let refusal = use_stops(target, &backup, &mut chain, options, refusal).await?;
+            count = chain.intervals.len();
+            select_complete(base, &chain.intervals, options)?.map_err(|_| refusal)
+        }
+        selected => selected,
+    };
+    let (selection, namespaces) =
+        selected.map_err(|refusal| explain(&refusal, &backup, &chain, options))?;
     let reached_us = selection.later.iter().rev().find_map(Interval::complete_us);
     let time_us = match point {
         Point::Time(time_us) => time_us,
@@ -455,16 +456,16 @@ async fn use_stops(
 /// The first intervals that are complete for the wanted namespaces.
 fn before_first_gap<'a>(
     backup: &Backup,
-    mut later: &'a [Interval],
+    later: &'a [Interval],
     options: &RestoreOptions,
 ) -> &'a [Interval] {
     let latest = RestoreOptions { point: Point::Latest, ..options.clone() };
-    while let Some(base) = &backup.interval
-        && let Ok(Err(Refusal::Gap(index, _))) = select_complete(base, later, &latest)
-    {
-        later = &later[..index];
-    }
-    later
+    let Some(base) = &backup.interval else { return later };
+    &later[..first_gap(later, |it| refusal_of(base, it, &latest)).0]
+}
+
+fn refusal_of(base: &Interval, later: &[Interval], options: &RestoreOptions) -> Option<Refusal> {
+    select_complete(base, later, options).ok()?.err()
 }
 
 type CompleteSelection<'a> = (Selection<'a>, Vec<(StoredNamespace, String)>);

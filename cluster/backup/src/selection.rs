@@ -81,6 +81,18 @@ pub fn select<'a>(
     Ok(Selection { namespaces: newest.1.into_values().collect(), base, later, whole, time_us })
 }
 
+/// The number of intervals before the first gap, and why no more can be used. `refusal_of` checks the first intervals.
+pub(crate) fn first_gap(
+    later: &[Interval],
+    refusal_of: impl Fn(&[Interval]) -> Option<Refusal>,
+) -> (usize, Refusal) {
+    let (mut count, mut refusal) = (later.len(), Refusal::ArchiveEnds);
+    while let Some(gap @ Refusal::Gap(index, _)) = refusal_of(&later[..count]) {
+        (count, refusal) = (index, gap);
+    }
+    (count, refusal)
+}
+
 /// Whether the journals are complete up to that time at the end of this interval.
 #[must_use]
 pub fn reaches(interval: &Interval, time_us: u64) -> bool {

@@ -93,13 +93,22 @@ pub(crate) struct Read {
     /// The causal context. A write with this context replaces all values that were read.
     #[pyo3(get)]
     context: Option<Py<PyBytes>>,
+    /// A time up to which the result reflects every acknowledged write, in seconds since 1970, or `None` if that is
+    /// unknown. Comparisons ignore it.
+    #[pyo3(get)]
+    as_of: Option<f64>,
 }
 
 #[pymethods]
 impl Read {
     #[new]
-    fn from_fields(values: Vec<Py<Value>>, context: Option<Py<PyBytes>>) -> Read {
-        Read { values, context }
+    #[pyo3(signature = (values, context, as_of=None))]
+    fn from_fields(
+        values: Vec<Py<Value>>,
+        context: Option<Py<PyBytes>>,
+        as_of: Option<f64>,
+    ) -> Read {
+        Read { values, context, as_of }
     }
 
     /// The value, or `None` if the key is absent. Raises `Siblings` if there are several.
@@ -130,7 +139,8 @@ impl Read {
     }
 
     fn __reduce__<'py>(&self, py: Python<'py>) -> PyResult<Reduced<'py>> {
-        Ok((py.get_type::<Self>(), self.fields(py)?))
+        let arguments = (PyTuple::new(py, &self.values)?, &self.context, self.as_of);
+        Ok((py.get_type::<Self>(), arguments.into_pyobject(py)?))
     }
 }
 
@@ -164,7 +174,9 @@ impl Read {
             Py::new(py, value)
         };
         let values = read.values.iter().map(value).collect::<PyResult<_>>()?;
-        Ok(Read { values, context: context(py, read.context.as_ref()) })
+        let as_of_us = read.as_of.wall().0;
+        let as_of = (as_of_us != 0).then(|| (EPOCH_UNIX_MICROS + as_of_us) as f64 / 1e6);
+        Ok(Read { values, context: context(py, read.context.as_ref()), as_of })
     }
 
     fn only(&self, py: Python<'_>) -> PyResult<Option<&Value>> {

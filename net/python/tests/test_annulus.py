@@ -319,6 +319,16 @@ class Blocking(unittest.TestCase):
         self.assertNotEqual(read, keys.read("absent"))
         keys.put("k", "w", if_unchanged=pickle.loads(pickle.dumps(read)))
 
+    def test_as_of_advances_and_does_not_affect_equality(self) -> None:
+        keys = self.db.namespace(create())
+        keys.put("k", "v")
+        first, began = keys.read("k"), time.time()
+        while ((read := keys.read("k")).as_of or 0) <= began:
+            self.assertLess(time.time(), began + 60)
+        self.assertLess(read.as_of or 0, time.time() + 1)
+        self.assertEqual((read, hash(read)), (first, hash(first)))
+        self.assertEqual(copy.copy(read).as_of, read.as_of)
+
     def test_ctrl_c_ends_every_blocking_call(self) -> None:
         keys = self.db.namespace(create())
         keys.put("k", "1")

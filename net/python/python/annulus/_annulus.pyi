@@ -136,7 +136,7 @@ class Value:
 class Read:
     """The result of `read`: the state of a key."""
 
-    def __new__(cls, values: Sequence[Value], context: Optional[bytes]) -> Read: ...
+    def __new__(cls, values: Sequence[Value], context: Optional[bytes], as_of: Optional[float] = None) -> Read: ...
     def __eq__(self, value: object, /) -> bool: ...
     def __hash__(self) -> int: ...
     @property
@@ -145,6 +145,11 @@ class Read:
     @property
     def context(self) -> Optional[bytes]:
         """The causal context. A write with this context replaces all values that were read."""
+    @property
+    def as_of(self) -> Optional[float]:
+        """A time up to which the result reflects every acknowledged write, in seconds since 1970, or `None` if that is
+        unknown. Comparisons ignore it.
+        """
     @property
     def value(self) -> Optional[bytes]:
         """The value, or `None` if the key is absent. Raises `Siblings` if there are several."""

@@ -225,13 +225,20 @@ fn measure_all(args: &FailoverArgs, outcomes: &mut Outcomes) -> Result<(), Faile
     for (program, targets) in programs.into_iter().filter(|_| !events.is_empty()) {
         print_message(&format!("starting {}", program.name));
         let mut testbed = Testbed::start(program, args.layout(), &sandbox)?;
+        let mut order = Vec::from_iter(events.iter().enumerate());
+        // Each restart of a JVM before another event costs a warm-up.
+        order.sort_by_key(|(_, it)| {
+            testbed.has_cold_jvm && matches!(it, Event::Kill | Event::Restart)
+        });
         for target in targets {
-            for event in &events {
+            let first = outcomes.results.len();
+            for (done, &(index, event)) in order.iter().enumerate() {
                 if testbed.has_cold_jvm {
                     testbed.warm_up(args.warmup_max, &mut outcomes.conditions)?;
                 }
                 print_message(&format!("{}: {}", name_of(target), name_of(*event)));
-                outcomes.results.push(testbed.measure(target, *event, args)?);
+                let earlier = order[..done].iter().filter(|it| it.0 < index).count();
+                outcomes.results.insert(first + earlier, testbed.measure(target, *event, args)?);
             }
         }
     }

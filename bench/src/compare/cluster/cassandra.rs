@@ -18,6 +18,8 @@ use crate::usage;
 const WARM_UP_MAX_DEFAULT: Duration = Duration::from_secs(15 * 60);
 /// A JVM is warm when its compilers take less than this fraction of its CPU time under load.
 const COMPILING_FRACTION_MAX: f64 = 0.05;
+/// For so many steps in a row, because a cold JVM can serve too few requests to make any code hot.
+const WARM_STEPS_MIN: u32 = 3;
 /// The unit of the times in `/proc`.
 const TICK_US: f64 = 10_000.0;
 
@@ -91,12 +93,13 @@ pub(in crate::compare) fn warm_up(
     let (begin, time_max) = (now(), time_max.unwrap_or(WARM_UP_MAX_DEFAULT));
     let pids = Vec::from_iter(server.processes.iter().map(Process::id));
     let read = || Vec::from_iter(pids.iter().copied().map(JvmTime::read));
+    let mut warm_steps = 0;
     while begin.elapsed() < time_max {
         let before = read();
         run(server, "exercise")?;
         // Under load, the compilers get little of a shared core, and would only seem to have finished.
         let (mut previous, mut after) = (before.clone(), read());
-        while compiling_fraction(&previous, &after) > 0.0 {
+        while compiling_fraction(&previous, &after) > 0.0 && begin.elapsed() < time_max {
             (0..3).try_for_each(|_| pause())?;
             previous = std::mem::replace(&mut after, read());
         }
@@ -105,12 +108,13 @@ pub(in crate::compare) fn warm_up(
             "warming up cassandra: compiling takes {:.0}% of a node's CPU time",
             fraction * 100.0
         ));
-        if fraction < COMPILING_FRACTION_MAX {
+        warm_steps = if fraction < COMPILING_FRACTION_MAX { warm_steps + 1 } else { 0 };
+        if warm_steps == WARM_STEPS_MIN {
             return Ok(None);
         }
     }
     Ok(Some(format!(
-        "Cassandra was not warm after {}, so its figures are too poor; raise --warmup-max",
+        "Cassandra was still compiling after {}, so a longer --warmup-max would improve its figures",
         humantime::format_duration(time_max)
     )))
 }

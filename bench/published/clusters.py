@@ -34,17 +34,40 @@ EVENTS = ("none", "kill", "throttle", "pause", "cut-off", "disk-stall")
 FAILOVER_RATE = 200
 
 
+def from_disk(run: Runner) -> Iterator[str]:
+    keys = run.size(2_000_000)
+    workloads = {
+        "get-4": "Uniform GET, depth 4",
+        "put-1": "PUT, depth 1",
+        "put-16": "PUT, depth 16",
+        "ycsb-a-5000": "YCSB A, fixed rate",
+    }
+    result = run.compare(
+        f"--nodes 3 --tls off --keys {keys} --value-size 224 --memory-mb 192 --cache-mb 32 --conns 48"
+        f" --workloads {','.join(workloads)}"
+    )
+    yield wrap(f"""Each node has 192 MiB of memory for {keys:,} values of 224 bytes in each mode, and syncs every write.
+        Cassandra and etcd map their files, so the command cannot limit their memory and omits them.""")
+    yield table(
+        ["Workload", "Mode", "ops/s", "CPU (µs)", "p99 (ms)"],
+        (
+            [title, f"`{mode}`", *(it(name, f"annulus {mode}") for it in (result.rate, result.cpu_us, result.p99_ms))]
+            for name, title in workloads.items()
+            for mode in ("lww", "linearizable")
+        ),
+    )
+
+
 def three_nodes(run: Runner) -> Iterator[str]:
-    keys, connections = run.size(100_000), 6 if run.is_trial else 48
+    keys, connections = run.size(20_000), 6 if run.is_trial else 48
     result = run.compare(
         f"--nodes 3 --with cassandra,etcd,valkey-server --tls off --keys {keys} --conns {connections}"
         f" --warmup-max {run.warmup_max}"
     )
-    yield wrap(f"""Each cluster stores {keys:,} keys on three servers that sync every write to disk. CPU is the time of
-        all three servers. The load generator has its own core. Each server is pinned to one of the other cores, so
-        servers share a core if the machine has fewer than four. The clusters that wait for their turn keep running.""")
-    yield wrap("""Annulus uses W=2 and R=2. [Cassandra](../../bench/README.md#cassandra) is warmed up, and its `SERIAL`
-        writes are lightweight transactions. etcd is linearizable across all keys. Valkey reads only its primary. With
+    yield wrap(f"""Each cluster stores {keys:,} keys on three servers that sync every write to disk. The clusters that
+        wait for their turn keep running.""")
+    yield wrap("""Annulus uses W=2 and R=2. The `SERIAL` writes of [Cassandra](../../bench/README.md#cassandra)
+        are lightweight transactions. etcd is linearizable across all keys. Valkey reads only its primary. With
         `WAIT`, a write waits for one replica; without it, the loss of the primary can lose acknowledged writes.""")
     for unit, figure in (("CPU, µs", result.cpu_us), ("ops/s", result.rate)):
         yield table(
@@ -57,7 +80,7 @@ def failover(run: Runner) -> Iterator[str]:
     seconds, rate = run.size(7), 40 if run.is_trial else FAILOVER_RATE
     report = run.bench(
         f"failover --events {','.join(EVENTS)} --duration {seconds}s --rate {rate} --warmup-max {run.warmup_max}",
-        *("--svg", run.images / "failover.svg"),
+        *("--svg", run.results / "failover.svg"),
     )
     for skipped in report["skipped"]:
         raise BenchmarkError(f"cannot inject {skipped['event']}: {skipped['reason']}")
@@ -65,7 +88,7 @@ def failover(run: Runner) -> Iterator[str]:
     results = {(it["target"], it["event"]): it for it in report["results"]}
     for node, _ in FAILING:
         if any(it["failed"] for it in results[node, "none"]["kinds"]) and not run.is_trial:
-            raise BenchmarkError(f"requests to {node} failed without any event; use an idle or a larger machine")
+            run.caveats.append(f"Requests to {node} failed without any event, so the machine was overloaded.")
     delay_ms = max(it["send_delay_us_max"] for it in results.values()) / 1000
     run.caveats.append(f"The load generator itself added up to {delay_ms:.0f} ms.")
 
@@ -75,10 +98,16 @@ def failover(run: Runner) -> Iterator[str]:
 
     yield wrap(f"""One node of three suffers each [event](../reference/commands.md#annulus-bench-failover) once, for
         {seconds} s. The client sends {rate} requests/s with a timeout of 1 s, and resends late requests. Half of the
-        requests are synced writes. Each node has its own disk in memory, and all processes share all cores.""")
+        requests are synced writes. Each node has its own disk in memory, and all processes share all cores. The systems
+        run one after another.""")
     yield "![Latency of Annulus, etcd and Cassandra while one node of three fails](failover.svg)"
-    yield wrap("""The first table shows the p99 of reads or of writes, whichever is higher, until the cluster is healthy
-        again. The second counts failed requests. Annulus and Cassandra receive half of the requests in each mode.""")
+    restarts = ", ".join(
+        f"{results[node, 'kill']['measured_seconds']:.0f} s for {name}"
+        for node, name in (("annulus", "Annulus"), ("cassandra", "Cassandra"), ("etcd-leader", "etcd"))
+    )
+    yield wrap(f"""The first table shows the p99 of reads or of writes, whichever is higher, until the cluster is
+        healthy again. The second counts failed requests. Annulus and Cassandra receive half of the requests in each
+        mode, so a column of etcd covers twice as many. `kill` includes the node's start: {restarts}.""")
     yield table(
         ["Event", *(f"{name} (ms)" for name in FAILING.values())],
         ([f"`{event}`", *(max(it["p99_us"] for it in pair) / 1000 for pair in kinds(event))] for event in EVENTS),

@@ -41,8 +41,9 @@ class Section:
 CLUSTERS = ("annulus-cassandra", "etcd")
 REDIS = ("redis-server", "valkey-server")
 SECTIONS = (
-    Section("three", "Three nodes", clusters.three_nodes, (*CLUSTERS, "valkey-server")),
+    Section("cluster", "Three nodes with data on disk", clusters.from_disk),
     Section("failover", "One node fails", clusters.failover, (*CLUSTERS, "ip", "nft", "mkfs.ext4", "fsfreeze")),
+    Section("three", "Three nodes", clusters.three_nodes, (*CLUSTERS, "valkey-server")),
     Section("idle", "Idle nodes", clusters.idle),
     Section("disk", "Data larger than memory", single.from_disk, ("kvrocks",)),
     Section("sustained", "Sustained writes", single.sustained_writes),
@@ -64,12 +65,13 @@ This page compares Annulus with other systems. [`bench/figures.py page`](../../b
 generates it from [one build on one machine](#machine-and-method). The figures do not cover a real network, so
 [measure your own hardware](annulus-bench.md) before you rely on them.
 
-*Depth* is the number of requests in flight per connection. *CPU* is the server's CPU time per operation."""
+*Depth* is the number of requests in flight per connection. *CPU* is the CPU time of all servers per operation."""
 
 METHOD = """\
 Unless a section states otherwise:
 
-- Each node runs one shard. The server runs on core 0, and the load generator on core 1.
+- Each node runs one shard. The load generator and Cassandra's driver share one core. Each server is pinned to one of
+  the others, so three servers share a core if the machine has two.
 - The load generator opens 50 connections over loopback. Annulus receives its native protocol.
 - Keys have 16 bytes, and values 100 bytes.
 - The systems are measured alternately, and each figure is the median of its rounds.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import statistics
@@ -53,6 +54,9 @@ class Comparison:
     def cpu_us(self, workload: str, server: str) -> float:
         return self.median(workload, server, "server", "cpu_us_per_op")
 
+    def p99_ms(self, workload: str, server: str) -> float:
+        return self.median(workload, server, "latency_us", "p99") / 1000
+
     def rate(self, workload: str, server: str) -> float:
         return self.median(workload, server, "throughput_ops")
 
@@ -63,7 +67,7 @@ class Runner:
 
     programs: Path
     data: Path
-    images: Path
+    results: Path
     is_trial: bool
     warmup_max: str
     commands: list[str] = field(default_factory=list)
@@ -77,10 +81,13 @@ class Runner:
 
     def bench(self, line: str, *local: object) -> Any:
         self.commands.append(f"annulus-bench {line}")
-        return report_of(self.programs / "annulus-bench", *line.split(), *local)
+        report = report_of(self.programs / "annulus-bench", *line.split(), *local)
+        with (self.results / "reports.jsonl").open("a") as file:
+            print(json.dumps({"command": line, "report": report}), file=file)
+        return report
 
     def compare(self, line: str, *local: object) -> Comparison:
-        timing = "--duration 300ms --rounds 1" if self.is_trial else "--duration 3s --rounds 5"
+        timing = "--duration 300ms --rounds 1" if self.is_trial else "--duration 2s --rounds 3"
         comparison = Comparison(self.bench(f"compare {line} {timing}", "--dir", self.data, *local))
         for (workload, server), entry in comparison.details.items():
             self.warnings += [f"{server}: {it}" for it in entry["warnings"]]

@@ -44,7 +44,7 @@ def from_disk(run: Runner) -> Iterator[str]:
     keys, servers = run.size(8_000_000), ("annulus", "kvrocks")
     result = run.compare(
         f"--with kvrocks --keys {keys} --value-size 224 --memory-mb 640 --cache-mb 128",
-        *("--svg", run.images / "compare.svg"),
+        *("--svg", run.results / "compare.svg"),
     )
     device_reads = result.median("zipf-4", "annulus", "server", "disk_reads_per_get")
     p99_ms = [result.median("get-during-put", it, "reads_us", "p99") / 1000 for it in servers]

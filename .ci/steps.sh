@@ -27,6 +27,17 @@ check_alerts() {
     done
 }
 
+# The module of etcd only calls that server's main function, and takes minutes to compile.
+check_rivals() {
+    need_go
+    need_staticcheck
+    gofmt -l bench/rivals/{cassandra,etcd} | diff /dev/null -
+    cd bench/rivals/cassandra
+    export CGO_ENABLED=0 GOTOOLCHAIN=local GOFLAGS='-buildvcs=false -gcflags=all=-dwarf=false'
+    staticcheck ./...
+    go test -vet=all ./...
+}
+
 # A new clone starts with the compiled dependencies of an earlier one. Cargo compares the sources of the workspace only
 # by their modification times, so two clones must not share the workspace's own crates.
 build() {

@@ -39,8 +39,6 @@ TEST_INPUTS = (
 UNCHECKED = (
     ".gitignore",
     "bench/rivals/Cargo.lock",
-    "bench/rivals/cassandra/*",
-    "bench/rivals/etcd/*",
     "bench/rivals/install.sh",
     "bench/ycsb/*",
     "tests/vm/*",
@@ -141,6 +139,7 @@ STEPS = (
     Step("ledger", Lane.IDLE, 'need valgrind; "$built/ledger" --check', (*SIMULATED, "bench/ledger.txt", "*/build.rs")),
     Step("python-lints", Lane.IDLE, ".ci/python", ("*.py", "*.pyi"), needs_build=False),
     Step("licences", Lane.IDLE, "check_licences", ("*/Cargo.toml", ".cargo/deny.toml"), needs_build=False),
+    Step("rivals", Lane.IDLE, "check_rivals", ("bench/rivals/cassandra/*", "bench/rivals/etcd/*"), needs_build=False),
     Step("alerts", Lane.IDLE, "check_alerts", ("tuning/alerts*",), needs_build=False),
     Step("tiers", Lane.MAIN, "PYTHONPATH=.ci python3 -B .ci/tests/test_tiers.py", (".ci/*.py",), needs_build=False),
     Step(

@@ -89,7 +89,7 @@ func run(arguments []string) error {
 		return printVersion()
 	}
 	if len(arguments) == 0 || commands[arguments[0]] == nil {
-		fmt.Fprintln(os.Stderr, usage)
+		fmt.Fprint(os.Stderr, usage, "\n")
 		flags.PrintDefaults()
 		os.Exit(2)
 	}

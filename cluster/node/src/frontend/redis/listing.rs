@@ -244,12 +244,14 @@ mod tests {
     #[test]
     fn count_is_exact_or_refused_for_every_map_that_a_host_has_read() {
         let maps: [&[u32]; 4] = [&[1, 2, 3], &[1, 2], &[1, 3], &[2, 3]];
-        for sequence in 0..1024 {
+        for sequence in 0..5 * 1024 {
+            // Another host reads the remaining maps.
+            let own_count = 1 + sequence / 1024;
             let read = [1, 4, 16, 64, 256].map(|digit| maps[sequence / digit % 4]);
             let mut reads = MapReads::default();
-            for nodes in read {
+            for (index, nodes) in read.iter().enumerate() {
                 reads.note(
-                    Some(reader(1)),
+                    Some(reader(if index < own_count { 1 } else { 2 })),
                     SlotMap { is_majority: true, read_us: 0, nodes: nodes.to_vec() },
                 );
             }
@@ -260,7 +262,7 @@ mod tests {
                 Contribution::Overlapping => None,
             };
             let has_common_node = (1..=3).any(|node| read.iter().all(|it| it.contains(&node)));
-            for nodes in read {
+            for nodes in &read[..own_count] {
                 let sum: Option<u32> = nodes.iter().map(thirds).sum();
                 assert!(sum.map_or(!has_common_node, |it| it == 3), "{read:?} {nodes:?}: {sum:?}");
             }

@@ -76,7 +76,7 @@ pub(crate) struct MapReads {
 pub(crate) struct Reader {
     #[serde(rename = "a")]
     pub(crate) address: IpAddr,
-    /// A checksum of the name in `CLIENT SETINFO LIB-NAME`, or 0.
+    /// The [`library_id`] of the name in `CLIENT SETINFO LIB-NAME`, or 0.
     #[serde(rename = "l")]
     pub(crate) library: u32,
 }
@@ -95,6 +95,11 @@ pub(crate) struct SlotMap {
 /// Identifies a set of nodes by their ascending IDs.
 pub(crate) fn checksum(nodes: &[u32]) -> u32 {
     nodes.iter().fold(0, |sum, node| crc::append(sum, &node.to_le_bytes()))
+}
+
+/// Identifies a library by its name. Lettuce must be recognized even if a framework has appended its own name.
+pub(crate) fn library_id(name: &[u8]) -> u32 {
+    crc::append(0, if name.starts_with(b"Lettuce") { b"Lettuce" } else { name })
 }
 
 impl SlotMap {

@@ -4,7 +4,6 @@
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::NamespaceId;
-use annulus_engine::model::crc;
 use annulus_engine::runtime::Runtime;
 use annulus_net::hex;
 use annulus_net::login::SECRET_SIZE;
@@ -30,6 +29,7 @@ use crate::frontend::redis::transaction::{
 use crate::frontend::redis::{
     Begun, RedisHandler, cluster, permissions, ports, quota, refuse, scripting, tracking,
 };
+use crate::metadata::map_readers::library_id;
 use crate::metadata::redis::DATABASES;
 
 pub(super) const LOG_IN: &str = "NOAUTH Authentication required.";
@@ -606,7 +606,7 @@ fn client(session: &mut RedisSession, arguments: Arguments<'_>, out: &mut Vec<u8
         }
         (4, part) if is(part, "setinfo") => {
             if is(arguments.get(2), "lib-name") {
-                client.library = crc::append(0, arguments.get(3));
+                client.library = library_id(arguments.get(3));
             }
             session.reply(out, |reply| reply.simple("OK"));
         }

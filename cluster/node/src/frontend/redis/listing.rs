@@ -17,7 +17,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use annulus_engine::disk::Disk;
-use annulus_engine::model::crc;
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::table::Verb;
 use serde::{Deserialize, Serialize};
@@ -26,7 +25,7 @@ use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::cluster::{Share, live_nodes, tag_of};
-use crate::metadata::map_readers::{MapReads, Reader, SUPERSEDED_US_MAX, SlotMap};
+use crate::metadata::map_readers::{MapReads, Reader, SUPERSEDED_US_MAX, SlotMap, library_id};
 use crate::replication::membership::live_nodes::MAP_EXCHANGE_LEVEL;
 
 /// The keys that a node lists.
@@ -95,7 +94,8 @@ impl Listing {
         // Without a name, it may be redis-cli in a script that visits each node and expects each key once.
         let has_no_map =
             self.client.is_some_and(|it| it.library != 0 && reads.read_by(it).is_empty());
-        if has_no_map && !self.is_count { Contribution::Overlapping } else { self.divide(reads) }
+        let overlaps = if self.is_count { self.may_be_resent(reads) } else { has_no_map };
+        if overlaps { Contribution::Overlapping } else { self.divide(reads) }
     }
 
     /// The contribution for a client that asks all nodes of its map.
@@ -148,10 +148,17 @@ impl Listing {
         second.iter().chain(first).copied().find(|node| map.contains(*node))
     }
 
+    /// When a node leaves its map, Lettuce sends that node's pending commands to another one, and adds up both replies.
+    fn may_be_resent(&self, reads: &MapReads) -> bool {
+        let has_lost_node = |map: &SlotMap| map.nodes.iter().any(|it| !self.live.contains(it));
+        self.client.is_some_and(|it| it.library == library_id(b"Lettuce"))
+            && reads.held_by(self.client, self.now_us).into_iter().any(has_lost_node)
+    }
+
     /// ioredis drops each node whose connection ends, without reading a map, and so can be left with any of the others.
     fn may_have_dropped(&self, node: u32, reads: &MapReads) -> bool {
         let is_recent = |map: &SlotMap| self.now_us.saturating_sub(map.read_us) < SUPERSEDED_US_MAX;
-        self.client.is_some_and(|it| it.library == crc::append(0, b"ioredis"))
+        self.client.is_some_and(|it| it.library == library_id(b"ioredis"))
             && self.used_slots.is_empty()
             && reads.maps().any(|map| !map.contains(node) && is_recent(map))
     }
@@ -270,6 +277,21 @@ mod tests {
     }
 
     #[test]
+    fn count_is_refused_if_lettuce_may_resend_that_of_a_lost_node() {
+        let lettuce = Reader { library: library_id(b"Lettuce(spring)"), ..reader(1) };
+        let mut reads = MapReads::default();
+        for nodes in [vec![1, 2, 3], vec![1, 2]] {
+            reads.note(Some(lettuce), SlotMap { is_majority: true, read_us: 0, nodes });
+        }
+        let during_outage = |client| {
+            Listing { live: vec![1, 2], is_any_down: true, ..count_on(1, client) }.decide(&reads)
+        };
+        assert_eq!(during_outage(lettuce), Contribution::Overlapping);
+        assert_eq!(during_outage(reader(1)), Contribution::All);
+        assert_eq!(count_on(1, lettuce).decide(&reads), Contribution::All);
+    }
+
+    #[test]
     fn hash_tag_is_listed_by_its_node_in_a_map_with_a_removed_node() {
         let mut reads = MapReads::default();
         let map = SlotMap { is_majority: true, read_us: 0, nodes: vec![0, 1, 2, 3] };
@@ -283,7 +305,7 @@ mod tests {
         for nodes in [vec![2, 3], vec![1, 3], vec![1, 2], vec![1, 2, 3]] {
             reads.note(Some(reader(1)), SlotMap { is_majority: true, read_us: 0, nodes });
         }
-        let ioredis = Reader { library: crc::append(0, b"ioredis"), ..reader(1) };
+        let ioredis = Reader { library: library_id(b"ioredis"), ..reader(1) };
         reads.note(Some(ioredis), SlotMap { is_majority: true, read_us: 0, nodes: vec![1, 2, 3] });
         let other = Reader { library: 7, ..reader(1) };
         reads.note(Some(other), SlotMap { is_majority: true, read_us: 0, nodes: vec![1, 2, 3] });

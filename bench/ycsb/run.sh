@@ -44,6 +44,9 @@ ycsb() {
     [ ! -e "$work/report" ] || cat "$work/report"
     if ! grep -qs 'Return=OK' "$work/report" || grep 'Return=' "$work/report" | grep -v 'Return=OK' >&2; then
         echo "error: not all operations succeeded; see the messages above" >&2
+        if grep -qsE 'NOT_FOUND|UNEXPECTED_STATE' "$work/report"; then
+            echo "A run requires a load with the same table, recordcount, fieldcount and fieldlength." >&2
+        fi
         exit 1
     fi
     rm "$work/report"

@@ -71,7 +71,7 @@ class Runner:
     is_trial: bool
     warmup_max: str
     commands: list[str] = field(default_factory=list)
-    # For whoever runs the command.
+    # For the person who runs the command.
     warnings: list[str] = field(default_factory=list)
     # For the readers of the page.
     caveats: list[str] = field(default_factory=list)

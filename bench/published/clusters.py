@@ -88,7 +88,7 @@ def failover(run: Runner) -> Iterator[str]:
     results = {(it["target"], it["event"]): it for it in report["results"]}
     for node, _ in FAILING:
         if any(it["failed"] for it in results[node, "none"]["kinds"]) and not run.is_trial:
-            run.caveats.append(f"Requests to {node} failed without any event, so the machine was overloaded.")
+            raise BenchmarkError(f"requests to {node} failed without any event; use an idle or a larger machine")
     delay_ms = max(it["send_delay_us_max"] for it in results.values()) / 1000
     run.caveats.append(f"The load generator itself added up to {delay_ms:.0f} ms.")
 

@@ -91,18 +91,20 @@ pub(super) fn request<D: Disk, R: Runtime>(
 
 impl Listing {
     fn decide(&self, reads: &MapReads) -> Contribution {
-        // Without a name, it may be redis-cli in a script that visits each node and expects each key once.
-        let has_no_map =
-            self.client.is_some_and(|it| it.library != 0 && reads.read_by(it).is_empty());
-        let overlaps = if self.is_count { self.may_be_resent(reads) } else { has_no_map };
-        if overlaps { Contribution::Overlapping } else { self.divide(reads) }
+        let held = reads.held_by(self.client, self.now_us);
+        let overlaps = if self.is_count {
+            self.may_be_resent(&held)
+        } else {
+            // Without a name, it may be redis-cli in a script that visits each node and expects each key once.
+            self.client.is_some_and(|it| it.library != 0 && reads.read_by(it).is_empty())
+        };
+        if overlaps { Contribution::Overlapping } else { self.divide(reads, &held) }
     }
 
     /// The contribution for a client that asks all nodes of its map.
-    fn divide(&self, reads: &MapReads) -> Contribution {
+    fn divide(&self, reads: &MapReads, held: &[&SlotMap]) -> Contribution {
         let Some(share) = Share::of(self.own, &self.live) else { return Contribution::Overlapping };
         let lacks_a_node = |map: &SlotMap| !self.live.iter().all(|node| map.contains(*node));
-        let held = reads.held_by(self.client, self.now_us);
         // Jedis sends a pattern with a hash tag only to the node of the tag's slot.
         let is_literal = |part: &[u8]| !part.iter().any(|byte| b"*?[\\".contains(byte));
         let tag = tag_of(&self.pattern).filter(|it| is_literal(&self.pattern[it.clone()]));
@@ -130,9 +132,11 @@ impl Listing {
         let chosen = reads.best_known(&self.live).expect("this node is up");
         let substitutes =
             |map: &&SlotMap| !map.contains(chosen) && self.substitute(map) == Some(self.own);
+        // The client may have read its newest map after the keys that this connection has sent.
+        let may_hold = |map: &SlotMap| map == held[0] || self.may_use(map);
         if chosen == self.own {
             Contribution::All
-        } else if held.iter().any(|map| substitutes(map) && self.may_use(map))
+        } else if held.iter().any(|map| substitutes(map) && may_hold(map))
             || self.may_have_dropped(chosen, reads)
         {
             Contribution::Overlapping
@@ -149,10 +153,10 @@ impl Listing {
     }
 
     /// When a node leaves its map, Lettuce sends that node's pending commands to another one, and adds up both replies.
-    fn may_be_resent(&self, reads: &MapReads) -> bool {
+    fn may_be_resent(&self, held: &[&SlotMap]) -> bool {
         let has_lost_node = |map: &SlotMap| map.nodes.iter().any(|it| !self.live.contains(it));
         self.client.is_some_and(|it| it.library == library_id(b"Lettuce"))
-            && reads.held_by(self.client, self.now_us).into_iter().any(has_lost_node)
+            && held.iter().copied().any(has_lost_node)
     }
 
     /// ioredis drops each node whose connection ends, without reading a map, and so can be left with any of the others.
@@ -297,6 +301,18 @@ mod tests {
         let map = SlotMap { is_majority: true, read_us: 0, nodes: vec![0, 1, 2, 3] };
         reads.note(Some(reader(1)), map);
         assert_eq!(copies(&reads, 1, &[2], "{foo}*", true), 1);
+    }
+
+    #[test]
+    fn earlier_keys_do_not_exclude_the_newest_map_of_a_client() {
+        let mut reads = MapReads::default();
+        for (client, nodes) in
+            [(1, vec![1, 2, 3]), (1, vec![2, 3]), (2, vec![1, 3]), (2, vec![1, 2])]
+        {
+            reads.note(Some(reader(client)), SlotMap { is_majority: true, read_us: 0, nodes });
+        }
+        let listing = Listing { used_slots: 6000..9000, ..count_on(2, reader(1)) };
+        assert_eq!(listing.decide(&reads), Contribution::Overlapping);
     }
 
     #[test]

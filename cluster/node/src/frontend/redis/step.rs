@@ -450,6 +450,22 @@ mod tests {
     }
 
     #[test]
+    fn copy_accepts_only_the_current_database() {
+        for (options, error) in [
+            ("DB 3 REPLACE", None),
+            ("DB", Some("ERR syntax error")),
+            ("DB x", Some("ERR value is not an integer or out of range")),
+            ("db 0", Some("ERR COPY to another database is not supported")),
+        ] {
+            let mut arguments = OwnedArguments::default();
+            format!("COPY old new {options}")
+                .split(' ')
+                .for_each(|it| arguments.push(it.as_bytes()));
+            assert_eq!(Transfer::new(Verb::Copy, arguments.as_ref(), 3).err(), error, "{options}");
+        }
+    }
+
+    #[test]
     fn transfer_fails_on_an_answer_that_does_not_match_its_step() {
         let values = one_value();
         let found = Answer::Read(ReadInfo::default(), &values);

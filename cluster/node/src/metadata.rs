@@ -16,6 +16,7 @@ pub(crate) mod map_readers;
 pub mod member_commands;
 pub mod members;
 pub mod namespaces;
+pub(crate) mod open_listings;
 #[doc(hidden)]
 pub mod redis;
 pub mod secret;

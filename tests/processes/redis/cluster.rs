@@ -389,6 +389,71 @@ fn cluster_client_with_an_outdated_map_lists_all_keys_and_is_redirected() {
     });
 }
 
+/// The last node used to leave its keys to a node that had already replied with only its own slots.
+#[test]
+#[ignore = "slow"]
+fn cluster_listing_is_complete_if_a_node_stops_or_restarts_between_replies() {
+    let dir = scratch();
+    let (nodes, redis, cluster) = three(&dir);
+    let connect = |node: usize| Client::new(cluster[node].parse().unwrap());
+    let mut writer = Client::new(redis[0].parse().unwrap());
+    wait_for_all_partitions(&mut writer);
+    let keys: Vec<String> = (100..300).map(|number| format!("key:{number}")).collect();
+    for key in &keys {
+        eventually("the key is written", PATIENCE, || {
+            writer.line(&format!("SET {key} v")) == "+OK"
+        });
+    }
+    wait_until_dispensable(&nodes[2], &mut writer);
+    wait_for_slot_map(&cluster, 3);
+    let list = |node: usize, pattern: &str| -> Vec<String> {
+        let (mut client, mut header) = (connect(node), String::new());
+        eventually("the keys are listed", PATIENCE, || {
+            header = client.line(&format!("KEYS {pattern}"));
+            header.starts_with('*')
+        });
+        let count: usize = header[1..].parse().unwrap();
+        (0..count).map(|_| client.reply().and_then(|_size| client.reply()).unwrap()).collect()
+    };
+    let part = |node: usize, pattern: &str| {
+        let found = list(node, pattern);
+        assert!(!found.is_empty(), "node {node} lists nothing for {pattern}");
+        found
+    };
+    // The node with the higher ID lists no keys once the third one has stopped.
+    let id = |node: usize| text(&mut connect(node), "CLUSTER MYID");
+    let (early, late) = if id(0) < id(1) { (0, 1) } else { (1, 0) };
+    assert_eq!((0..3).map(|it| count_keys(&mut connect(it))).sum::<usize>(), keys.len());
+    let mut across_stop = [part(early, "key:*"), part(2, "key:*")].concat();
+    let mut across_restart = [part(early, "k*"), part(late, "k*")].concat();
+    let count = count_keys(&mut connect(early)) + count_keys(&mut connect(2));
+    assert!(count < keys.len(), "{count}");
+
+    let [_first, _second, third] = nodes;
+    let stopped = third.terminate().0;
+    wait_for_slot_map(&cluster[..2], 2);
+    text(&mut connect(0), "CLUSTER NODES");
+    eventually("another listing has no duplicates", PATIENCE, || {
+        list(0, "*").len() + list(1, "*").len() == keys.len()
+    });
+    across_stop.extend(list(late, "key:*"));
+    let reply = connect(late).line("DBSIZE");
+    assert!(reply.starts_with("-CLUSTERDOWN"), "{reply}");
+
+    let third = stopped.start();
+    third.await_ready();
+    wait_for_slot_map(&cluster, 3);
+    eventually("another listing has no duplicates", PATIENCE, || {
+        (0..3).map(|node| list(node, "?*").len()).sum::<usize>() == keys.len()
+    });
+    across_restart.extend(list(2, "k*"));
+    for mut found in [across_stop, across_restart] {
+        found.sort();
+        found.dedup();
+        assert_eq!(found, keys);
+    }
+}
+
 /// redis-py keeps the replies that it has, and after a failure repeats a listing only on the other nodes of the new map.
 /// A reply for a third of the slots then became a listing that lacked the paused node's third.
 #[test]

@@ -588,8 +588,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                     origin,
                     session.client.reader(),
                     used_slots,
-                    walk.verb,
-                    walk.pattern(),
+                    walk.listing_command(),
                 );
                 Ok(())
             }

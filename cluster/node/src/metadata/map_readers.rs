@@ -18,16 +18,21 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use annulus_engine::model::crc;
 use serde::{Deserialize, Serialize};
 
+use crate::metadata::open_listings::OpenListings;
+
 /// With these limits, the whole record fits into one message.
 const MAPS_MAX: usize = 32;
 const READS_MAX: usize = 4096;
 /// For so long after a reader has read a newer map, another of its processes may still use the older one.
 pub(crate) const SUPERSEDED_US_MAX: u64 = 24 * 3_600_000_000;
 
-/// The slot maps that Redis Cluster clients have read. All shards of a node share this.
+/// The slot maps that Redis Cluster clients have read, and their open listings. All shards of a node share this.
 #[derive(Debug, Default)]
 #[non_exhaustive]
-pub struct RedisMapReaders(Mutex<MapReads>);
+pub struct RedisMapReaders {
+    reads: Mutex<MapReads>,
+    open_listings: Mutex<OpenListings>,
+}
 
 impl RedisMapReaders {
     /// The record for the next start; `None` if it is empty.
@@ -54,7 +59,11 @@ impl RedisMapReaders {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, MapReads> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reads.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn open_listings(&self) -> MutexGuard<'_, OpenListings> {
+        self.open_listings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -116,7 +116,7 @@ pub(super) fn note_map_read<D: Disk, R: Runtime>(
     // Without a client, each node makes the same observation itself.
     if is_new && client.is_some() && handler.cx.schema.level() >= MAP_EXCHANGE_LEVEL {
         // The client need not wait, because every listing also requests this node's record.
-        drop(live.confirm(handler.cx, &mut handler.replication.forwards, client, deadline));
+        drop(live.confirm(handler.cx, &mut handler.replication.forwards, client, None, deadline));
     }
 }
 
@@ -172,11 +172,12 @@ pub(super) fn fetch_earlier_maps<D: Disk, R: Runtime>(
     }
     if live.ids().len() > 1 {
         state.set(EarlierMaps::Requested);
-        let confirmed = live.confirm(handler.cx, &mut handler.replication.forwards, None, deadline);
+        let confirmed =
+            live.confirm(handler.cx, &mut handler.replication.forwards, None, None, deadline);
         let runtime = handler.cx.runtime.clone();
         handler.cx.spawn(async move {
             state.set(match confirmed.await {
-                Ok(()) => EarlierMaps::Known,
+                Ok(_) => EarlierMaps::Known,
                 Err(_) => EarlierMaps::Missing(runtime.now().after_nanos(FETCH_PAUSE_NANOS)),
             });
             Done::Admin { origin: Origin::Task(oneshot::channel().0), reply: Ok(Vec::new()) }

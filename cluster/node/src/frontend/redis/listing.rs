@@ -10,6 +10,9 @@
 //! A library that has read no map is either a plain client, or holds a map that the nodes have forgotten. Every node lists
 //! all keys for it.
 //!
+//! A node decides when a listing begins, and again before it replies. It then reports its part to the other nodes, which
+//! reject it if they have answered the same listing under another division (`metadata/open_listings.rs`).
+//!
 //! Invariant: a node leaves keys to other nodes only after all nodes that are up have confirmed that they decide on the
 //! same facts. A client's address only ever adds keys, because the nodes may see different addresses.
 
@@ -17,15 +20,18 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use annulus_engine::disk::Disk;
+use annulus_engine::model::crc;
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::table::Verb;
 use serde::{Deserialize, Serialize};
 
 use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::cluster::{Share, live_nodes, tag_of};
-use crate::metadata::map_readers::{MapReads, Reader, SUPERSEDED_US_MAX, SlotMap, library_id};
+use crate::metadata::map_readers::{
+    MapReads, Reader, SUPERSEDED_US_MAX, SlotMap, checksum, library_id,
+};
+use crate::metadata::open_listings::ListingPart;
 use crate::replication::membership::live_nodes::MAP_EXCHANGE_LEVEL;
 
 /// The keys that a node lists.
@@ -36,6 +42,15 @@ pub(super) enum Contribution {
     Nothing,
     /// All keys, although other nodes may list some too. DBSIZE fails.
     Overlapping,
+}
+
+/// The command for which a [`Contribution`] is requested.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ListingCommand<'a> {
+    pub(super) pattern: &'a [u8],
+    pub(super) is_count: bool,
+    /// Whether the node has read its keys, and replies next.
+    pub(super) is_final: bool,
 }
 
 /// What a node knows about a listing, apart from the maps that were read.
@@ -61,8 +76,7 @@ pub(super) fn request<D: Disk, R: Runtime>(
     origin: Origin,
     client: Option<Reader>,
     used_slots: Range<usize>,
-    verb: Verb,
-    pattern: &[u8],
+    command: ListingCommand<'_>,
 ) {
     let (nodes, deadline) = (live_nodes(handler), handler.deadline());
     let cx = &mut *handler.cx;
@@ -73,15 +87,25 @@ pub(super) fn request<D: Disk, R: Runtime>(
         are_maps_exchanged: cx.schema.level() >= MAP_EXCHANGE_LEVEL,
         client,
         used_slots,
-        pattern: pattern.to_vec(),
-        is_count: verb == Verb::Dbsize,
+        pattern: command.pattern.to_vec(),
+        is_count: command.is_count,
         now_us: cx.wall.0,
     };
+    let (readers, address) = (Arc::clone(&cx.network.map_readers), client.map(|it| it.address));
+    let part =
+        (command.is_final && listing.are_maps_exchanged).then(|| listing.part(&readers.lock()));
     let confirmed =
-        nodes.confirm(cx, &mut handler.replication.forwards, client.map(|it| it.address), deadline);
-    let readers = Arc::clone(&cx.network.map_readers);
+        nodes.confirm(cx, &mut handler.replication.forwards, address, part.clone(), deadline);
     cx.spawn(async move {
-        let decided = confirmed.await.map(|()| listing.decide(&readers.lock()));
+        let decided = confirmed.await.map(|confirmation| {
+            let reads = readers.lock();
+            // The maps in the replies may have changed the division.
+            if confirmation.is_part_rejected || part.is_some_and(|it| it != listing.part(&reads)) {
+                Contribution::Overlapping
+            } else {
+                listing.decide(&reads)
+            }
+        });
         Done::Admin {
             origin,
             reply: decided.map(|it| serde_json::json!(it).to_string().into_bytes()),
@@ -101,10 +125,35 @@ impl Listing {
         if overlaps { Contribution::Overlapping } else { self.divide(reads, &held) }
     }
 
+    fn part(&self, reads: &MapReads) -> ListingPart {
+        let (chosen, library) = (self.chosen(reads), self.client.map_or(0, |it| it.library));
+        // A count would also be wrong if a second node counted the keys of the chosen one.
+        let required = || match chosen {
+            Some(node) if !self.is_count => vec![node],
+            _ => self.live.clone(),
+        };
+        ListingPart {
+            request: crc::append(checksum(&[library, self.is_count.into()]), &self.pattern),
+            division: checksum(&[&self.live, chosen.as_slice()].concat()),
+            node: self.own,
+            required: (!self.resends_commands()).then(required),
+        }
+    }
+
+    /// The node that lists all keys, or `None` if each node lists its slots.
+    fn chosen(&self, reads: &MapReads) -> Option<u32> {
+        // While a node is down, slots would have to be divided anew at its return, possibly during a listing.
+        let is_needed = self.is_any_down || reads.maps().any(|map| self.lacks_a_node(map));
+        (self.are_maps_exchanged && is_needed).then(|| reads.best_known(&self.live))?
+    }
+
+    fn lacks_a_node(&self, map: &SlotMap) -> bool {
+        !self.live.iter().all(|node| map.contains(*node))
+    }
+
     /// The contribution for a client that asks all nodes of its map.
     fn divide(&self, reads: &MapReads, held: &[&SlotMap]) -> Contribution {
         let Some(share) = Share::of(self.own, &self.live) else { return Contribution::Overlapping };
-        let lacks_a_node = |map: &SlotMap| !self.live.iter().all(|node| map.contains(*node));
         // Jedis sends a pattern with a hash tag only to the node of the tag's slot.
         let is_literal = |part: &[u8]| !part.iter().any(|byte| b"*?[\\".contains(byte));
         let tag = tag_of(&self.pattern).filter(|it| is_literal(&self.pattern[it.clone()]));
@@ -113,15 +162,14 @@ impl Listing {
         if !has_tag(share) && held_shares.any(has_tag) {
             return Contribution::Overlapping;
         }
-        // While a node is down, slots would have to be divided anew at its return, possibly during a listing.
-        if !self.are_maps_exchanged || !(self.is_any_down || reads.maps().any(lacks_a_node)) {
-            let is_outdated = held.iter().copied().any(lacks_a_node);
+        let Some(chosen) = self.chosen(reads) else {
+            let is_outdated = held.iter().any(|map| self.lacks_a_node(map));
             return if is_outdated {
                 Contribution::Overlapping
             } else {
                 Contribution::Slots(share)
             };
-        }
+        };
         if has_tag(share) {
             return Contribution::Overlapping;
         }
@@ -129,7 +177,6 @@ impl Listing {
         if tag.is_some_and(|it| is_literal(&self.pattern[..it.start])) {
             return Contribution::Nothing;
         }
-        let chosen = reads.best_known(&self.live).expect("this node is up");
         let substitutes =
             |map: &&SlotMap| !map.contains(chosen) && self.substitute(map) == Some(self.own);
         // The client may have read its newest map after the keys that this connection has sent.
@@ -152,11 +199,16 @@ impl Listing {
         second.iter().chain(first).copied().find(|node| map.contains(*node))
     }
 
-    /// When a node leaves its map, Lettuce sends that node's pending commands to another one, and adds up both replies.
+    /// Lettuce keeps the pending commands of a lost node. It sends them when the node returns, or to another node once
+    /// the lost one has left its map, and uses that reply instead.
+    fn resends_commands(&self) -> bool {
+        self.client.is_some_and(|it| it.library == library_id(b"Lettuce"))
+    }
+
+    /// Whether another node may count for a lost one, in addition to its own count.
     fn may_be_resent(&self, held: &[&SlotMap]) -> bool {
         let has_lost_node = |map: &SlotMap| map.nodes.iter().any(|it| !self.live.contains(it));
-        self.client.is_some_and(|it| it.library == library_id(b"Lettuce"))
-            && held.iter().copied().any(has_lost_node)
+        self.resends_commands() && held.iter().copied().any(has_lost_node)
     }
 
     /// ioredis drops each node whose connection ends, without reading a map, and so can be left with any of the others.
@@ -177,6 +229,7 @@ impl Listing {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::metadata::open_listings::OpenListings;
 
     fn reader(client: u8) -> Reader {
         Reader { address: [client; 4].into(), library: 0 }
@@ -277,6 +330,92 @@ mod tests {
                 let sum: Option<u32> = nodes.iter().map(thirds).sum();
                 assert!(sum.map_or(!has_common_node, |it| it == 3), "{read:?} {nodes:?}: {sum:?}");
             }
+        }
+    }
+
+    /// Three nodes that share the record of the maps. A node that is down has no record of listings.
+    struct Nodes {
+        reads: MapReads,
+        open: [Option<OpenListings>; 3],
+    }
+
+    impl Nodes {
+        fn live(&self) -> Vec<u32> {
+            (1..=3).filter(|node| self.open[*node as usize - 1].is_some()).collect()
+        }
+
+        /// Stops or starts the node, and lets a client read the new map.
+        fn toggle(&mut self, node: u32) {
+            let open = &mut self.open[node as usize - 1];
+            *open = open.is_none().then(OpenListings::default);
+            let map = SlotMap { is_majority: true, read_us: 0, nodes: self.live() };
+            self.reads.note(Some(reader(1)), map);
+        }
+
+        fn answer(&mut self, own: u32, is_count: bool) -> Contribution {
+            let (live, is_any_down) = (self.live(), self.live().len() < 3);
+            let listing = Listing { live, is_any_down, is_count, ..count_on(own, reader(1)) };
+            let (part, decided) = (listing.part(&self.reads), listing.decide(&self.reads));
+            let admissions = self.open.iter_mut().flatten().map(|it| it.admit(&part, None, 0));
+            if decided == Contribution::Overlapping || admissions.filter(|it| !it).count() > 0 {
+                return Contribution::Overlapping;
+            }
+            decided
+        }
+    }
+
+    #[test]
+    fn listing_is_complete_and_count_is_exact_if_a_node_stops_or_returns_between_replies() {
+        let histories: [&[u32]; 7] = [&[], &[1], &[2], &[3], &[1, 1], &[2, 2], &[1, 1, 2, 2, 3, 3]];
+        let changes: [&[u32]; 6] = [&[1], &[2], &[3], &[1, 1], &[2, 2], &[3, 3]];
+        let orders = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
+        let mut checked = 0;
+        for case in 0..7 * 6 * 6 * 2 * 2 {
+            let (history, change) = (histories[case % 7], changes[case / 7 % 6]);
+            let (position, is_count) = (1 + case / 252 % 2, case >= 504);
+            let open = [(); 3].map(|()| Some(OpenListings::default()));
+            let mut nodes = Nodes { reads: MapReads::default(), open };
+            history.iter().for_each(|node| nodes.toggle(*node));
+            let map = nodes.live();
+            if map.len() < 3 && map.contains(&change[0]) {
+                continue;
+            }
+            let order = orders[case / 42 % 6].into_iter().filter(|node| map.contains(node));
+            // The listing fails if a node is down at its turn.
+            let parts = order.enumerate().map(|(index, own)| {
+                if index == position {
+                    change.iter().for_each(|node| nodes.toggle(*node));
+                }
+                nodes.live().contains(&own).then(|| nodes.answer(own, is_count))
+            });
+            let Some(parts) = parts.collect::<Option<Vec<_>>>() else { continue };
+            for slot in (0..16_384).step_by(1000) {
+                let lists = |part: &&Contribution| match part {
+                    Contribution::Slots(share) => share.slots().contains(&slot),
+                    other => **other != Contribution::Nothing,
+                };
+                let copies = parts.iter().filter(lists).count();
+                assert!(
+                    copies == 1
+                        || !is_count && copies > 1
+                        || parts.contains(&Contribution::Overlapping),
+                    "case {case}: {parts:?}"
+                );
+            }
+            checked += 1;
+        }
+        assert!(checked > 500, "{checked}");
+    }
+
+    #[test]
+    fn part_that_lettuce_resends_after_a_crash_is_rejected() {
+        let lettuce = Reader { library: library_id(b"Lettuce"), ..reader(1) };
+        for client in [lettuce, reader(1)] {
+            let (reads, mut open) = (MapReads::default(), OpenListings::default());
+            let keys_on = |own| Listing { is_count: false, ..count_on(own, client) };
+            assert!((1..=3).all(|own| open.admit(&keys_on(own).part(&reads), None, 0)));
+            let resent = Listing { live: vec![1, 2], is_any_down: true, ..keys_on(2) };
+            assert_eq!(open.admit(&resent.part(&reads), None, 0), client != lettuce);
         }
     }
 

@@ -22,7 +22,7 @@ use annulus_net::wire::response::{Failure, PageRef};
 use annulus_net::wire::scan::{KEYS_ONLY, QUORUM_REQUIRED, Scan};
 
 use crate::frontend::redis::cluster::Share;
-use crate::frontend::redis::listing::Contribution;
+use crate::frontend::redis::listing::{Contribution, ListingCommand};
 use crate::frontend::redis::operation::error_of;
 
 /// Bits of a token within its namespace's placement group.
@@ -44,8 +44,9 @@ const _: () = assert!(HAS_SHARE == CURSOR_MAX && MEMBERS_MAX <= 1 << SHARE_FIELD
 const NAMES_SIZE_MAX: usize = 4 << 20;
 /// Further nodes do not raise that limit, because a reply is held in memory as a whole.
 const SHARING_NODES_MAX: usize = 8;
-const NOT_COUNTED: &str = "CLUSTERDOWN cannot count keys: the client may be using an outdated slot map; use the \
-    `redis-listen` port, or count the distinct keys that SCAN returns from all nodes";
+const NOT_COUNTED: &str = "CLUSTERDOWN cannot count keys: the client may be using an outdated slot map, or a \
+    node has just stopped or started; use the `redis-listen` port, or count the distinct keys that SCAN returns from \
+    all nodes";
 
 /// What a key holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,10 +63,10 @@ enum Division {
     Settled,
     /// The next step requests that.
     Unknown,
-    /// It lists some slots. The client may ask the other nodes later, so the division must still hold at the end.
-    Provisional,
-    /// All pages have been read, and the next step requests the division again.
-    Due,
+    /// The client may ask the other nodes later, so the division must still hold when the walk replies.
+    Provisional(Contribution),
+    /// The reply is ready, with this cursor, and the next step requests the division again.
+    Due(Contribution, Option<u64>),
 }
 
 /// The progress of a SCAN, KEYS, DBSIZE or RANDOMKEY through the pages of a database.
@@ -141,7 +142,7 @@ impl Walk {
         let first = Token((cursor % (1 << SHARE_POSITION_BITS)) << SHARE_BUCKET_BITS);
         let mut walk = Walk::new(Verb::Scan, namespace, cursor_of(first, None));
         walk.restrict(Share { index, count });
-        walk.division = Division::Provisional;
+        walk.division = Division::Provisional(Contribution::Slots(Share { index, count }));
         (index < count).then_some(walk)
     }
 
@@ -159,11 +160,15 @@ impl Walk {
 
     /// Whether the next step requests the [`Contribution`], instead of [`Self::scan`].
     pub(super) fn needs_contribution(&self) -> bool {
-        matches!(self.division, Division::Unknown | Division::Due)
+        matches!(self.division, Division::Unknown | Division::Due(..))
     }
 
-    pub(super) fn pattern(&self) -> &[u8] {
-        &self.pattern
+    pub(super) fn listing_command(&self) -> ListingCommand<'_> {
+        ListingCommand {
+            pattern: &self.pattern,
+            is_count: self.verb == Verb::Dbsize,
+            is_final: self.division != Division::Unknown,
+        }
     }
 
     /// Takes the answer to that request. Returns whether the walk is complete, with its reply.
@@ -176,15 +181,22 @@ impl Walk {
     ) -> bool {
         let contribution = answer.ok().and_then(|body| serde_json::from_slice(body).ok());
         match (std::mem::replace(&mut self.division, Division::Settled), contribution) {
-            (Division::Unknown, Some(Contribution::All)) => {}
-            (Division::Unknown, Some(Contribution::Nothing)) => return self.finish(None, reply),
+            (Division::Unknown, Some(Contribution::All)) => {
+                self.division = Division::Provisional(Contribution::All);
+            }
+            (Division::Unknown, Some(Contribution::Nothing)) => {
+                self.division = Division::Due(Contribution::Nothing, None);
+            }
             (Division::Unknown, Some(Contribution::Slots(share))) => {
                 self.restrict(share);
-                self.division = Division::Provisional;
+                self.division = Division::Provisional(Contribution::Slots(share));
+            }
+            (Division::Due(read, cursor), Some(now)) if read == now => {
+                return self.finish(cursor, reply);
             }
             // The index differs if the client has continued its SCAN on another node.
-            (_, Some(Contribution::Slots(now)))
-                if self.share.is_some_and(|it| it.count == now.count) =>
+            (Division::Due(Contribution::Slots(read), _), Some(Contribution::Slots(now)))
+                if read.count == now.count =>
             {
                 return self.finish(None, reply);
             }
@@ -192,7 +204,12 @@ impl Walk {
                 reply.error(&answer.map_or_else(error_of, |_| NOT_COUNTED.to_owned()));
                 return true;
             }
-            (Division::Due, _) if self.verb == Verb::Scan => {
+            (Division::Due(read, cursor), _)
+                if read != Contribution::Nothing && self.share.is_none() =>
+            {
+                return self.finish(cursor, reply);
+            }
+            (Division::Due(Contribution::Slots(_), _), _) if self.verb == Verb::Scan => {
                 return self.finish(Some(cursor_of(Token::MIN, None)), reply);
             }
             _ => self.restart_with_all_keys(),
@@ -293,8 +310,11 @@ impl Walk {
     }
 
     fn finish(&mut self, cursor: Option<u64>, reply: &mut Reply<'_>) -> bool {
-        if self.division == Division::Provisional && self.share.is_some() && cursor.is_none() {
-            self.division = Division::Due;
+        // Only a cursor with a share brings the next call back here.
+        if let Division::Provisional(read) = self.division
+            && (self.share.is_none() || cursor.is_none())
+        {
+            self.division = Division::Due(read, cursor);
             return false;
         }
         match self.verb {

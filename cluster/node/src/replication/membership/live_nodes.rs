@@ -2,7 +2,7 @@
 //!
 //! The failure detector notices a paused node only after seconds, and each node notices it at another time. The Redis
 //! Cluster port divides a listing of keys among the nodes that are up, so it cannot rely on the failure detector alone.
-//! The same request exchanges the slot maps that clients have read.
+//! The same request exchanges the slot maps that clients have read, and reports a node's part of a listing.
 //!
 //! Invariant: a confirmation succeeds only if each of those nodes has replied to a request that was sent for it.
 
@@ -22,6 +22,7 @@ use crate::context::Context;
 use crate::health::abilities::{PRESENT, TAKES_FORWARDS};
 use crate::metadata::map_readers::{self, MapReads, RedisMapReaders};
 use crate::metadata::member_commands::LIVE_NODES;
+use crate::metadata::open_listings::ListingPart;
 use crate::replication::forward::{Forwards, PeerReply, PendingReply};
 
 /// The format version from which on the nodes exchange slot maps.
@@ -35,6 +36,15 @@ struct MapExchange {
     /// The client that the exchange is about, or `None` for all.
     client: Option<IpAddr>,
     reads: MapReads,
+    /// In a request, the sender's part of a listing. A reply returns it if the receiver rejects it.
+    part: Option<ListingPart>,
+}
+
+/// The result of a confirmation that has succeeded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Confirmation {
+    /// Whether any node knows an open listing that the reported part would not complement.
+    pub(crate) is_part_rejected: bool,
 }
 
 /// The nodes that a shard considers up, including its own, in ascending order.
@@ -68,7 +78,7 @@ impl LiveNodes {
         cx: &Context<D, R>,
         arguments: &str,
     ) -> serde_json::Value {
-        let Ok(MapExchange { client, reads, .. }) = serde_json::from_str(arguments) else {
+        let Ok(MapExchange { client, reads, part, .. }) = serde_json::from_str(arguments) else {
             return json!(self.checksum());
         };
         cx.network.map_readers.lock().merge(reads);
@@ -76,7 +86,7 @@ impl LiveNodes {
         if cx.schema.level() < MAP_EXCHANGE_LEVEL {
             return serde_json::Value::Null;
         }
-        json!(self.known_maps(cx, client))
+        json!(self.known_maps(cx, client, part.filter(|it| !admit(cx, it, client))))
     }
 
     fn checksum(&self) -> u32 {
@@ -92,24 +102,28 @@ impl LiveNodes {
         &self,
         cx: &Context<D, R>,
         client: Option<IpAddr>,
+        part: Option<ListingPart>,
     ) -> MapExchange {
         let reads = cx.network.map_readers.lock().extract(client);
-        MapExchange { live: self.checksum(), client, reads }
+        MapExchange { live: self.checksum(), client, reads, part }
     }
 
-    /// Sends the known maps to each of the other nodes at once. The future merges theirs, and succeeds if all consider
-    /// the same nodes up, and none is about to stop.
+    /// Sends the known maps and the part to each of the other nodes at once. The future merges their maps, and succeeds if
+    /// all consider the same nodes up, and none is about to stop.
     pub(crate) fn confirm<D: Disk, R: Runtime>(
         &self,
         cx: &mut Context<D, R>,
         forwards: &mut Forwards,
         client: Option<IpAddr>,
+        part: Option<ListingPart>,
         deadline: Instant,
-    ) -> impl Future<Output = Result<(), AdminError>> + use<D, R> {
+    ) -> impl Future<Output = Result<Confirmation, AdminError>> + use<D, R> {
         let (own, checksum) = (cx.network.topology.own(), self.checksum());
+        let mut is_part_rejected = part.as_ref().is_some_and(|it| !admit(cx, it, client));
+        let part = part.filter(|_| !is_part_rejected);
         let json = match cx.schema.level() {
             ..MAP_EXCHANGE_LEVEL => "{}".to_owned(),
-            _ => json!(self.known_maps(cx, client)).to_string(),
+            _ => json!(self.known_maps(cx, client, part)).to_string(),
         };
         let others = self.0.iter().copied().filter(|node| *node != own);
         let stopping = others.clone().find(|node| !cx.can(*node, TAKES_FORWARDS, None));
@@ -123,8 +137,14 @@ impl LiveNodes {
                     Some(pending) => pending.await.ok(),
                     None => None,
                 };
+                if let Some((live, confirmation)) =
+                    reply.as_ref().and_then(|it| merge_reply(it, &readers))
+                    && live == checksum
+                {
+                    is_part_rejected |= confirmation.is_part_rejected;
+                    continue;
+                }
                 let error = match reply {
-                    Some(reply) if merge_reply(&reply, &readers) == Some(checksum) => continue,
                     Some((Status::UNSUPPORTED, _)) => AdminError::Reported {
                         status: Status::UNAVAILABLE,
                         message: format!(
@@ -136,19 +156,34 @@ impl LiveNodes {
                 };
                 return Err(error);
             }
-            stopping.map_or(Ok(()), |node| Err(AdminError::LiveNodesUnconfirmed(node)))
+            let confirmation = Confirmation { is_part_rejected };
+            stopping.map_or(Ok(confirmation), |node| Err(AdminError::LiveNodesUnconfirmed(node)))
         }
     }
 }
 
+fn admit<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    part: &ListingPart,
+    client: Option<IpAddr>,
+) -> bool {
+    cx.network.map_readers.open_listings().admit(part, client, cx.wall.0)
+}
+
 /// Merges the maps of a reply, if it has any, and returns its checksum.
-fn merge_reply((status, body): &PeerReply, readers: &RedisMapReaders) -> Option<u32> {
+fn merge_reply(
+    (status, body): &PeerReply,
+    readers: &RedisMapReaders,
+) -> Option<(u32, Confirmation)> {
     let body = (*status == Status::OK).then_some(body)?;
-    let Ok(MapExchange { live, reads, .. }) = serde_json::from_slice(body) else {
-        return serde_json::from_slice(body).ok();
+    let Ok(MapExchange { live, reads, part, .. }) = serde_json::from_slice(body) else {
+        return Some((
+            serde_json::from_slice(body).ok()?,
+            Confirmation { is_part_rejected: false },
+        ));
     };
     readers.lock().merge(reads);
-    Some(live)
+    Some((live, Confirmation { is_part_rejected: part.is_some() }))
 }
 
 #[cfg(test)]
@@ -160,8 +195,9 @@ mod tests {
         let checksum =
             |ids: &[u32]| LiveNodes(ids.iter().copied().map(NodeId).collect()).checksum();
         let reply = |ids: &[u32]| (Status::OK, checksum(ids).to_string().into_bytes());
-        let agrees =
-            |reply: &PeerReply, own| merge_reply(reply, &RedisMapReaders::default()) == Some(own);
+        let agrees = |reply: &PeerReply, own| {
+            merge_reply(reply, &RedisMapReaders::default()).is_some_and(|it| it.0 == own)
+        };
         let own = checksum(&[1, 2]);
         assert!(agrees(&reply(&[1, 2]), own));
         assert!(!agrees(&reply(&[1, 2, 3]), own));

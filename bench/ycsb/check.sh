@@ -38,6 +38,7 @@ expect 0 '[UPDATE], Return=OK' a
 for workload in b c d f; do expect 0 '[VERIFY], Return=OK' "$workload" run; done
 expect 0 '[SCAN], Return=OK' e
 expect 1 '[VERIFY], Return=UNEXPECTED_STATE' c run -p fieldlength=99
+expect 2 'invalid `fieldlength=2k`' c run -p fieldlength=2k
 expect 1 'has no ordered items' e run -p table=ycsb
 
 libraries='target/classes:target/dependency/*'

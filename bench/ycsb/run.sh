@@ -68,6 +68,12 @@ shift 2
 phase=both
 case "${1:-}" in load | run) phase=$1 && shift ;; esac
 
+# YCSB reports these with a stack trace.
+counts='(^| )((recordcount|operationcount|threadcount|fieldcount|fieldlength)=|-threads |-target )([0-9]*[^0-9 ][^ ]*)'
+if [[ $* =~ $counts ]]; then
+    echo "error: invalid \`${BASH_REMATCH[2]}${BASH_REMATCH[4]}\`: expected a whole number without a suffix" >&2 && exit 2
+fi
+
 here=$(dirname "$(realpath "$0")")
 target=$here/target
 work=$(mktemp -d)

@@ -286,8 +286,11 @@ impl Transfer {
 
     fn fail(&self, error: &str, reply: &mut Reply<'_>) -> Option<Stage> {
         match self.written.and(error.split_once(' ')) {
+            // The advice after a semicolon applies only to the step that failed.
             Some((_, cause)) => reply.error(&format!(
-                "UNCERTAIN the new key was written, but the rename may be incomplete: {cause}"
+                "UNCERTAIN the new key was written, but the rename may be incomplete, because a later step failed ({}); \
+                 read both keys before you repeat it",
+                cause.split_once("; ").map_or(cause, |(reason, _)| reason)
             )),
             None => reply.error(error),
         }

@@ -314,8 +314,8 @@ fn cluster_client_with_an_outdated_map_lists_all_keys_and_is_redirected() {
 
     let stopped = third.terminate().0;
     wait_for_slot_map(&cluster[..2], 2);
-    let [old_map, _] =
-        [connect(0), connect_as("routing", 0)].map(|mut it| text(&mut it, "CLUSTER NODES"));
+    let [old_map, ..] = [connect(0), connect_as("routing", 0), connect_as("jedis", 0)]
+        .map(|mut it| text(&mut it, "CLUSTER NODES"));
     assert_eq!(count(2), keys.len());
     let cursors = [0, 1].map(|node| scan_page(&mut connect(node), "0", &mut found));
 
@@ -385,6 +385,16 @@ fn cluster_client_with_an_outdated_map_lists_all_keys_and_is_redirected() {
             }
             halves[slot / 8192].line(&format!("EXISTS {key}"))
                 == format!("-MOVED {slot} {}", cluster[2])
+        })
+    });
+    // Spring reads the map on a connection of Jedis, which then needs only one key.
+    eventually("Jedis is redirected at its first key", PATIENCE, || {
+        keys.iter().any(|key| {
+            let slot: usize = plain.line(&format!("CLUSTER KEYSLOT {key}"))[1..].parse().unwrap();
+            let mut jedis = connect_as("jedis(spring)", [lower, 1 - lower][slot / 8192]);
+            assert!(!jedis.line(&format!("EXISTS {key}")).starts_with("-MOVED"));
+            text(&mut jedis, "CLUSTER NODES");
+            jedis.line(&format!("EXISTS {key}")) == format!("-MOVED {slot} {}", cluster[2])
         })
     });
 }

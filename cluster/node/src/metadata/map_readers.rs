@@ -106,9 +106,10 @@ pub(crate) fn checksum(nodes: &[u32]) -> u32 {
     nodes.iter().fold(0, |sum, node| crc::append(sum, &node.to_le_bytes()))
 }
 
-/// Identifies a library by its name. Lettuce must be recognized even if a framework has appended its own name.
+/// Identifies a library by its name. Two must be recognized even if a framework has appended its own name.
 pub(crate) fn library_id(name: &[u8]) -> u32 {
-    crc::append(0, if name.starts_with(b"Lettuce") { b"Lettuce" } else { name })
+    let known = [&b"Lettuce"[..], b"jedis"].into_iter().find(|it| name.starts_with(it));
+    crc::append(0, known.unwrap_or(name))
 }
 
 impl SlotMap {

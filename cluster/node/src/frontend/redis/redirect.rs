@@ -4,9 +4,9 @@
 //! a cluster client sends only the slots that its map assigns to this node, whereas a plain client sends any. ioredis
 //! also sends the slots of a node to which it has lost its connection.
 //!
-//! Invariant: a connection is redirected only if it has read a map, or its named library has from the same address, and many
-//! keys without an exception fit an outdated map. Commands that closely follow on the same slot are redirected too, and so keep
-//! their order.
+//! Invariant: a connection is redirected only if it has read a map, or its named library has from the same address, and its
+//! keys without an exception fit an outdated map. Commands that closely follow on the same slot are redirected too, and
+//! so keep their order.
 
 use std::ops::Range;
 
@@ -18,9 +18,10 @@ use annulus_net::redis::request::Arguments;
 
 use crate::context::Context;
 use crate::frontend::redis::cluster::{self, SLOTS, Share};
+use crate::frontend::redis::session::Client;
 use crate::frontend::redis::{RedisHandler, ports, table};
 use crate::health::abilities::TAKES_FORWARDS;
-use crate::metadata::map_readers::{Reader, SlotMap};
+use crate::metadata::map_readers::{SlotMap, library_id};
 
 /// The different slots that a connection must have used. A random key fits a map with a probability of at most a half.
 const SLOTS_MIN: u32 = 24;
@@ -109,7 +110,7 @@ impl SlotUsage {
         &mut self,
         handler: &RedisHandler<'_, D, R>,
         arguments: Arguments<'_>,
-        client: Option<Reader>,
+        client: Option<&Client>,
     ) -> Option<Detour> {
         let (cx, now) = (&*handler.cx, handler.cx.now);
         let map = current_map(cx);
@@ -139,10 +140,8 @@ impl SlotUsage {
                 || now.nanos_since(it.began) > REDIRECTION_NANOS_MAX
         });
         if self.last.is_none()
-            && self.all.count() >= SLOTS_MIN
-            && self.recent.count() >= FOREIGN_SLOTS_MIN
             && self.redirections < REDIRECTIONS_MAX
-            && self.independent_count() >= INDEPENDENT_SLOTS_MIN
+            && (self.has_many_keys() || is_jedis_cluster(client?))
         {
             let error = self.moved(handler, client?, slot);
             if error.is_some() && !ports::are_current(handler) {
@@ -168,8 +167,10 @@ impl SlotUsage {
         }
     }
 
-    fn independent_count(&self) -> usize {
-        self.basis.iter().filter(|it| **it != 0).count()
+    fn has_many_keys(&self) -> bool {
+        self.all.count() >= SLOTS_MIN
+            && self.recent.count() >= FOREIGN_SLOTS_MIN
+            && self.basis.iter().filter(|it| **it != 0).count() >= INDEPENDENT_SLOTS_MIN
     }
 
     /// The reply, if the used slots fit a map that lacks the present node of this slot.
@@ -177,7 +178,7 @@ impl SlotUsage {
     fn moved<D: Disk, R: Runtime>(
         &self,
         handler: &RedisHandler<'_, D, R>,
-        client: Reader,
+        client: &Client,
         slot: usize,
     ) -> Option<String> {
         let (members, network) = (cluster::members(handler), &handler.cx.network);
@@ -191,12 +192,20 @@ impl SlotUsage {
             share.map(Share::slots).is_some_and(|it| self.all.is_within(&it))
         };
         let reads = network.map_readers.lock();
-        let (own, lacks_owner) = (reads.read_by(client), |map: &SlotMap| !map.contains(owner.id));
-        let is_outdated = own.iter().any(|map| lacks_owner(map) && fits(map))
-            || (has_lost_owner && !own.is_empty() && reads.maps().any(lacks_owner));
+        let (own, lacks_owner) =
+            (reads.read_by(client.reader()?), |map: &SlotMap| !map.contains(owner.id));
+        let is_outdated =
+            own.iter().any(|map| (lacks_owner(map) || is_jedis_cluster(client)) && fits(map))
+                || (has_lost_owner && !own.is_empty() && reads.maps().any(lacks_owner));
         (is_outdated && handler.cx.can(NodeId(owner.id), TAKES_FORWARDS, None))
             .then(|| format!("MOVED {slot} {}:{}", owner.host, owner.port))
     }
+}
+
+/// Spring reads the current map on the connections of Jedis, and cannot list keys until Jedis has reloaded its own map.
+/// An application with few keys would never recover, so any key of another node is enough for such a connection.
+fn is_jedis_cluster(client: &Client) -> bool {
+    client.has_read_map && client.library == library_id(b"jedis")
 }
 
 fn current_map<D: Disk, R: Runtime>(cx: &Context<D, R>) -> (u64, usize) {

@@ -77,7 +77,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             && session.watched.is_empty()
             && !arguments.get(0).eq_ignore_ascii_case(b"watch");
         let is_identified = session.client.has_read_map || session.client.library != 0;
-        let client = session.client.reader().filter(|_| is_single && is_identified);
+        let client = (is_single && is_identified).then_some(&session.client);
         let detour = session.slot_usage.check(self, arguments, client)?;
         let login_error =
             self.connections.gate.has_ended(session.client.user.as_ref(), self.cx.wall);

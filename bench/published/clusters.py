@@ -59,7 +59,7 @@ def from_disk(run: Runner) -> Iterator[str]:
 
 
 def three_nodes(run: Runner) -> Iterator[str]:
-    keys, connections = run.size(20_000), 6 if run.is_trial else 48
+    keys, connections = run.size(100_000), 6 if run.is_trial else 48
     result = run.compare(
         f"--nodes 3 --with cassandra,etcd,valkey-server --tls off --keys {keys} --conns {connections}"
         f" --warmup-max {run.warmup_max}"

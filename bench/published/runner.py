@@ -87,7 +87,7 @@ class Runner:
         return report
 
     def compare(self, line: str, *local: object) -> Comparison:
-        timing = "--duration 300ms --rounds 1" if self.is_trial else "--duration 2s --rounds 3"
+        timing = "--duration 300ms --rounds 1" if self.is_trial else "--duration 3s --rounds 5"
         comparison = Comparison(self.bench(f"compare {line} {timing}", "--dir", self.data, *local))
         for (workload, server), entry in comparison.details.items():
             self.warnings += [f"{server}: {it}" for it in entry["warnings"]]

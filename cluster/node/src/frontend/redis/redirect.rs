@@ -18,10 +18,9 @@ use annulus_net::redis::request::Arguments;
 
 use crate::context::Context;
 use crate::frontend::redis::cluster::{self, SLOTS, Share};
-use crate::frontend::redis::session::Client;
 use crate::frontend::redis::{RedisHandler, ports, table};
 use crate::health::abilities::TAKES_FORWARDS;
-use crate::metadata::map_readers::{SlotMap, library_id};
+use crate::metadata::map_readers::{Reader, SlotMap, library_id};
 
 /// The different slots that a connection must have used. A random key fits a map with a probability of at most a half.
 const SLOTS_MIN: u32 = 24;
@@ -89,6 +88,22 @@ struct Redirection {
     used: Instant,
 }
 
+/// The client that has sent a command.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MapUser {
+    pub(super) reader: Reader,
+    /// Whether this connection itself has read a map.
+    pub(super) has_read_map: bool,
+}
+
+impl MapUser {
+    /// Spring reads the current map on the connections of Jedis, and cannot list keys until Jedis has reloaded its own
+    /// map. An application with few keys would never recover, so any key of another node is enough for such a connection.
+    fn is_jedis_cluster(self) -> bool {
+        self.has_read_map && self.reader.library == library_id(b"jedis")
+    }
+}
+
 /// Why a command does not begin on this node now.
 pub(super) enum Detour {
     /// With the reply.
@@ -110,7 +125,7 @@ impl SlotUsage {
         &mut self,
         handler: &RedisHandler<'_, D, R>,
         arguments: Arguments<'_>,
-        client: Option<&Client>,
+        client: Option<MapUser>,
     ) -> Option<Detour> {
         let (cx, now) = (&*handler.cx, handler.cx.now);
         let map = current_map(cx);
@@ -141,7 +156,7 @@ impl SlotUsage {
         });
         if self.last.is_none()
             && self.redirections < REDIRECTIONS_MAX
-            && (self.has_many_keys() || is_jedis_cluster(client?))
+            && (self.has_many_keys() || client?.is_jedis_cluster())
         {
             let error = self.moved(handler, client?, slot);
             if error.is_some() && !ports::are_current(handler) {
@@ -178,7 +193,7 @@ impl SlotUsage {
     fn moved<D: Disk, R: Runtime>(
         &self,
         handler: &RedisHandler<'_, D, R>,
-        client: &Client,
+        client: MapUser,
         slot: usize,
     ) -> Option<String> {
         let (members, network) = (cluster::members(handler), &handler.cx.network);
@@ -193,19 +208,13 @@ impl SlotUsage {
         };
         let reads = network.map_readers.lock();
         let (own, lacks_owner) =
-            (reads.read_by(client.reader()?), |map: &SlotMap| !map.contains(owner.id));
+            (reads.read_by(client.reader), |map: &SlotMap| !map.contains(owner.id));
         let is_outdated =
-            own.iter().any(|map| (lacks_owner(map) || is_jedis_cluster(client)) && fits(map))
+            own.iter().any(|map| (lacks_owner(map) || client.is_jedis_cluster()) && fits(map))
                 || (has_lost_owner && !own.is_empty() && reads.maps().any(lacks_owner));
         (is_outdated && handler.cx.can(NodeId(owner.id), TAKES_FORWARDS, None))
             .then(|| format!("MOVED {slot} {}:{}", owner.host, owner.port))
     }
-}
-
-/// Spring reads the current map on the connections of Jedis, and cannot list keys until Jedis has reloaded its own map.
-/// An application with few keys would never recover, so any key of another node is enough for such a connection.
-fn is_jedis_cluster(client: &Client) -> bool {
-    client.has_read_map && client.library == library_id(b"jedis")
 }
 
 fn current_map<D: Disk, R: Runtime>(cx: &Context<D, R>) -> (u64, usize) {

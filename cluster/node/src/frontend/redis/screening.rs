@@ -8,7 +8,7 @@ use annulus_net::redis::request::Arguments;
 
 use crate::context::answer::ConnectionKey;
 use crate::frontend::Wires;
-use crate::frontend::redis::redirect::Detour;
+use crate::frontend::redis::redirect::{Detour, MapUser};
 use crate::frontend::redis::session::RedisSession;
 use crate::frontend::redis::step::Step;
 use crate::frontend::redis::tracking::NOT_CACHEABLE;
@@ -76,8 +76,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             && session.transaction.is_none()
             && session.watched.is_empty()
             && !arguments.get(0).eq_ignore_ascii_case(b"watch");
-        let is_identified = session.client.has_read_map || session.client.library != 0;
-        let client = (is_single && is_identified).then_some(&session.client);
+        let has_read_map = session.client.has_read_map;
+        let is_identified = has_read_map || session.client.library != 0;
+        let reader = session.client.reader().filter(|_| is_single && is_identified);
+        let client = reader.map(|reader| MapUser { reader, has_read_map });
         let detour = session.slot_usage.check(self, arguments, client)?;
         let login_error =
             self.connections.gate.has_ended(session.client.user.as_ref(), self.cx.wall);

@@ -2,6 +2,7 @@
 //!
 //! The loads make most seeds show the bug, so that the tests survive changes of timing.
 
+use annulus_engine::model::{Token, TokenRange};
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_tests::calls::{CallMix, PlannedCall, Target, Verb};
 use annulus_tests::checker::{Violation, versions};
@@ -129,6 +130,13 @@ fn lost_write_is_excused_only_by_a_shard_that_can_have_held_it() {
     let at = history.events[0].returned;
     let excuses = (0..5).flat_map(|node| [(node, 0), (node, 1)]).filter(|&(node, shard)| {
         history.marks = vec![Mark::ShardsLost { node, shards: Shards::of([shard], 2), at }];
+        versions::check(&history).is_empty()
+    });
+    assert_eq!(excuses.count(), 3);
+    let halves = [(0, u64::MAX / 2), (u64::MAX / 2 + 1, u64::MAX)]
+        .map(|(first, last)| TokenRange { first: Token(first), last: Token(last) });
+    let excuses = (0..5).flat_map(|node| halves.map(|it| (node, it))).filter(|&(node, range)| {
+        history.marks = vec![Mark::Damaged { node, range, at }];
         versions::check(&history).is_empty()
     });
     assert_eq!(excuses.count(), 3);

@@ -12,7 +12,7 @@ mod placement;
 
 use std::collections::BTreeMap;
 
-use annulus_engine::model::{OriginId, Timestamp};
+use annulus_engine::model::{OriginId, Timestamp, TokenRange};
 use annulus_net::wire::fields::{Level, Version};
 
 pub(crate) use self::attempts::{Attempts, BoundedCall, FLOOR_KEPT_NANOS};
@@ -316,7 +316,16 @@ pub enum Mark {
         /// The time.
         at: u64,
     },
-    /// All lost shards of a node have caught up with the other replicas.
+    /// A node has found that it cannot read the records of some tokens.
+    Damaged {
+        /// The node.
+        node: u32,
+        /// The tokens.
+        range: TokenRange,
+        /// The time.
+        at: u64,
+    },
+    /// All lost shards and damaged ranges of a node have been copied from the other replicas.
     Rebuilt {
         /// The node.
         node: u32,
@@ -386,6 +395,7 @@ impl Mark {
             | Mark::Stood { node, until: at, .. }
             | Mark::DiskLost { node, at }
             | Mark::ShardsLost { node, at, .. }
+            | Mark::Damaged { node, at, .. }
             | Mark::Rebuilt { node, at }
             | Mark::RolledBack { node, at, .. }
             | Mark::GivenUp { node, at }

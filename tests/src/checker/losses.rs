@@ -9,7 +9,7 @@ use crate::history::{History, Mark, Receipt, origin_of};
 #[derive(Debug)]
 pub(crate) struct KeyFaults<'h> {
     history: &'h History,
-    /// Each with whether its node may be a replica of the key. A loss of the key's shard appears as [`Mark::DiskLost`].
+    /// Each with whether its node may be a replica of the key. A loss of the key's shard or block appears as [`Mark::DiskLost`].
     marks: Vec<(Mark, bool)>,
 }
 
@@ -50,7 +50,12 @@ impl<'h> KeyFaults<'h> {
                 Mark::ShardsLost { shards, .. } if !placement.may_be_on(key, shards) => {
                     return None;
                 }
-                Mark::ShardsLost { node, at, .. } => Mark::DiskLost { node, at },
+                Mark::Damaged { range, .. } if !range.contains(*placement.tokens.get(&key)?) => {
+                    return None;
+                }
+                Mark::ShardsLost { node, at, .. } | Mark::Damaged { node, at, .. } => {
+                    Mark::DiskLost { node, at }
+                }
                 other => other,
             };
             let is_replica = |node| placement.may_be_replica(key, node, mark.time());

@@ -231,7 +231,8 @@ impl SimCluster {
         let (now, count, is_up) = (self.now(), self.shard_count(node), self.is_up(node));
         let super::Node { hosts, files, .. } = &mut self.nodes[node as usize];
         let host = &mut hosts[shard as usize];
-        if files.stage == Stage::Complete || now < host.next_note || !is_up {
+        if now < host.next_note || !is_up || (files.stage == Stage::Complete && !host.is_damaged())
+        {
             return;
         }
         host.next_note = now.after_nanos(NOTE_NANOS);
@@ -254,11 +255,19 @@ impl SimCluster {
             self.drives.stats.lost += 1;
             files.lineages.iter_mut().for_each(|it| *it = it.without_original());
         }
-        let awaits_operator =
-            || server.faults().iter().any(|it| matches!(it, MajorityLost | ReplicasLost));
-        if self.drives.accepts_losses && !replacement.is_loss_accepted() && awaits_operator() {
+        let is_accepted = replacement.is_loss_accepted();
+        if self.drives.accepts_losses && !is_accepted && self.awaits_operator(node, shard) {
             self.accept_loss();
         }
+    }
+
+    /// Whether the shard reports a loss that an operator must accept.
+    #[must_use]
+    pub fn awaits_operator(&self, node: u32, shard: u32) -> bool {
+        let server = self.nodes[node as usize].hosts[shard as usize].server();
+        server.is_some_and(|it| {
+            it.faults().iter().any(|it| matches!(it, MajorityLost | ReplicasLost))
+        })
     }
 
     /// Does on the incomplete nodes what `annulus recover --force` does.

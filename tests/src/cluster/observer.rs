@@ -1,4 +1,4 @@
-//! Records in the histories what clients cannot see: topologies, removals, the nodes' clocks and completed rebuilds.
+//! Records in the histories what clients cannot see: topologies, removals, the nodes' clocks, damage and completed rebuilds.
 //!
 //! Invariant: it changes nothing in the cluster. Checkers use these records only to narrow what a fault excuses.
 
@@ -8,6 +8,7 @@ use std::sync::Arc;
 use annulus_cluster::Topology;
 use annulus_cluster::rebalance::MemberState;
 use annulus_cluster::topology::KnownRings;
+use annulus_engine::model::TokenRange;
 use annulus_engine::runtime::Runtime as _;
 
 use super::SimCluster;
@@ -29,6 +30,8 @@ pub(super) struct Observer {
     mark_count: usize,
     /// By node and lost shard: whether the shard has opened without its data since.
     rebuilds: BTreeMap<u32, BTreeMap<usize, bool>>,
+    /// The unreadable ranges, by node and shard.
+    damage: BTreeMap<(u32, usize), Vec<TokenRange>>,
 }
 
 impl SimCluster {
@@ -37,6 +40,7 @@ impl SimCluster {
         self.observe_schema();
         self.observe_clock(node);
         self.observe_losses();
+        self.observe_damage(node);
         self.observe_rebuild(node);
     }
 
@@ -105,13 +109,28 @@ impl SimCluster {
         self.observer.mark_count = marks.len();
     }
 
+    fn observe_damage(&mut self, node: u32) {
+        let at = self.now().0;
+        for (index, host) in self.nodes[node as usize].hosts.iter().enumerate() {
+            let Some(ranges) = host.shard().map(|it| it.unknown_ranges()) else { continue };
+            let known = self.observer.damage.entry((node, index)).or_default();
+            for &range in &ranges {
+                if !known.iter().any(|it| it.contains(range.first) && it.contains(range.last)) {
+                    self.history_log.mark(Mark::Damaged { node, range, at });
+                    self.observer.rebuilds.entry(node).or_default().entry(index).or_insert(true);
+                }
+            }
+            *known = ranges;
+        }
+    }
+
     fn observe_rebuild(&mut self, node: u32) {
         let Some(shards) = self.observer.rebuilds.get_mut(&node) else { return };
         shards.retain(|shard, has_begun| {
             let host = &self.nodes[node as usize].hosts[*shard];
             let is_incomplete = host.is_incomplete();
             *has_begun |= is_incomplete;
-            !*has_begun || is_incomplete || !host.is_up()
+            !*has_begun || is_incomplete || host.is_damaged() || !host.is_up()
         });
         if shards.is_empty() && !self.restored.contains(&node) {
             self.observer.rebuilds.remove(&node);
@@ -121,6 +140,10 @@ impl SimCluster {
 }
 
 impl Host {
+    pub(super) fn is_damaged(&self) -> bool {
+        self.shard().is_some_and(|shard| !shard.unknown_ranges().is_empty())
+    }
+
     /// Whether the shard runs on a new disk, and has not caught up in every partition.
     pub(super) fn is_incomplete(&self) -> bool {
         self.shard().is_some_and(|shard| shard.gaps().into_iter().any(|it| !shard.is_founded(it)))

@@ -7,7 +7,7 @@ use annulus_engine::model::NamespaceId;
 use annulus_engine::sim::{Fault, Op, Rule};
 use annulus_net::wire::fields::Level;
 use annulus_tests::calls::{PlannedCall, Verb};
-use annulus_tests::cluster::{ClusterOptions, LWW, REGISTERS, SimCluster};
+use annulus_tests::cluster::{ClusterOptions, DriveEvent, LWW, REGISTERS, SimCluster};
 
 use crate::regressions::{KEYS, SECOND, check, options, put, start, wait, write};
 
@@ -197,4 +197,78 @@ fn failing_replica_does_not_prevent_a_rebuild_from_a_complete_one() {
         cluster.drive_until(cluster.now().after_nanos(30 * SECOND), is_rebuilt);
         wait(&mut cluster, &format!("the block is rebuilt despite {fault:?}"), is_rebuilt);
     }
+}
+
+/// Only nodes 0 and 1 have the latest writes, which `origin` has coordinated. Node 0 finds that their table is damaged, and node 1
+/// loses its drive. Returns when all nodes have run for a while.
+fn lose_both_copies(
+    namespace: NamespaceId,
+    origin: u32,
+    restarts: bool,
+) -> (SimCluster, ClusterOptions) {
+    let options = ClusterOptions {
+        has_cache: false,
+        has_separate_drives: true,
+        shards: 2,
+        ..options(1, 3, namespace)
+    };
+    let mut cluster = start(&options);
+    write(&mut cluster, origin, 0..KEYS, put(namespace));
+    cluster.drive(SECOND);
+    cluster.kill(2);
+    cluster.drive(SECOND);
+    write(&mut cluster, origin, 0..KEYS, put(namespace));
+    let table = flush(&mut cluster);
+    cluster.strike_drive(1, 0, DriveEvent::Replace);
+    if restarts {
+        cluster.kill(0);
+        cluster.disk(0, 0).truncate(&table, 10);
+        cluster.start(0);
+    } else {
+        cluster.disk(0, 0).flip_bit(&table, 400);
+        cluster.start_repair(0, true);
+    }
+    wait(&mut cluster, "the damage is found", |it| {
+        it.is_up(0) && !it.shard(0, 0).unknown_ranges().is_empty()
+    });
+    cluster.start(1);
+    cluster.start(2);
+    cluster.drive(30 * SECOND);
+    (cluster, options)
+}
+
+/// Node 0 waited for a replica that had the writes of node 1, and the others waited for its damaged block.
+#[test]
+fn rebuild_ends_if_the_coordinator_has_lost_the_only_other_copy() {
+    for origin in [0, 1] {
+        let (mut cluster, options) = lose_both_copies(LWW, origin, false);
+        assert!(is_rebuilt(&cluster), "origin {origin}");
+        check(&mut cluster, options);
+    }
+}
+
+#[test]
+fn damage_and_a_lost_drive_revert_no_linearizable_key_until_the_loss_is_accepted() {
+    for (origin, restarts) in [(0, false), (1, false), (0, true), (1, true)] {
+        let (mut cluster, options) = lose_both_copies(REGISTERS, origin, restarts);
+        assert!(!is_rebuilt(&cluster), "origin {origin}, restarts {restarts}");
+        assert!(cluster.awaits_operator(0, 0));
+        cluster.accept_loss();
+        wait(&mut cluster, "the block is rebuilt", is_rebuilt);
+        check(&mut cluster, options);
+    }
+}
+
+/// The rebuild waited for a repair of each key, which required the vote of the damaged replica.
+#[test]
+fn linearizable_keys_are_rebuilt_from_the_only_other_replica() {
+    let options = ClusterOptions { has_cache: false, ..options(1, 2, REGISTERS) };
+    let mut cluster = start(&options);
+    write(&mut cluster, 0, 0..KEYS, put(REGISTERS));
+    let table = flush(&mut cluster);
+    cluster.kill(0);
+    cluster.disk(0, 0).truncate(&table, 10);
+    cluster.start(0);
+    wait(&mut cluster, "the table is rebuilt", |it| it.is_up(0) && is_rebuilt(it));
+    check(&mut cluster, options);
 }

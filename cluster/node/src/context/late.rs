@@ -2,7 +2,7 @@
 //!
 //! Invariant: a late record is merged only where an ACCEPT would be, above every promise of its key;
 //! otherwise the key is repaired, which merges what is known to be chosen. A replica that has not caught up
-//! since it lost its disk has promised nothing, and merges all.
+//! since it lost its disk has promised nothing, and merges all. So does a rebuild if no majority can repair the key.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -104,8 +104,21 @@ impl LateRecords {
             self.wanted.borrow_mut().push(record);
             return Ok(None);
         }
+        self.merge_despite_promises(shard, record, wall).map(Some)
+    }
+
+    /// Merges a record that no proposer with a promise of this replica can have overlooked.
+    ///
+    /// # Errors
+    /// As [`Shard::merge_as`].
+    pub(crate) fn merge_despite_promises<D: Disk, R: Runtime>(
+        &self,
+        shard: &Shard<D, R>,
+        record: &RecordRef<'_>,
+        wall: WallMicros,
+    ) -> Result<Lsn> {
         let lsn = shard.merge_as(value::effect(record, wall), record, wall)?;
         self.promises.borrow_mut().merged(record.token, record.timestamp);
-        Ok(Some(lsn))
+        Ok(lsn)
     }
 }

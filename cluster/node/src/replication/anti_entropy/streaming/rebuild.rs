@@ -9,6 +9,7 @@
 //! ```
 //!
 //! A shard that opens with a loss may have forgotten what it had seen. Its helper must have all that the other replicas have.
+//! That also suffices for the writes of each of those replicas, which may have lost the only other copy of one.
 //! A replica that is damaged too cannot bring the helper up to date, so whatever it can read of the range is merged first.
 //!
 //! Invariant: until then reads of the range fail here and are served by other replicas; "absent" is never
@@ -21,6 +22,7 @@ use std::rc::Rc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{Floor, PeerShard, Tracking};
+use annulus_cluster::member::majority;
 use annulus_cluster::message::PeerMessage;
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
@@ -28,16 +30,18 @@ use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{Instant, PartitionId, Timestamp, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
 
+use self::merge::LateRegister;
 use crate::commands::loss::linearizable_groups;
 use crate::context::answer::PeerRequest;
 use crate::context::done::{Done, MergedPage};
+use crate::context::view::View;
 use crate::context::{Context, TaskOwner};
 use crate::health::Fault;
 use crate::health::is_replaced;
 use crate::replication::anti_entropy::streaming::catch_up::SYNC_FAILED_LEVEL;
 use crate::replication::anti_entropy::streaming::page::ReceivedPage;
 use crate::replication::anti_entropy::streaming::session::{LatePageAction, Session};
-use crate::timeouts::DAMAGE_CHECK_NANOS;
+use crate::timeouts::{DAMAGE_CHECK_NANOS, WITHHELD_NANOS};
 
 /// Target size of a page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
@@ -53,8 +57,10 @@ struct Filling {
     seen: Rc<SeenSet>,
     /// `seen` may lack writes that this replica has shared only with a damaged one.
     is_seen_partial: bool,
-    /// If known, it replaces `seen` for this node's own sequences. Others learn of skipped ones only from its pages.
+    /// If known, it replaces `seen` for the sequences of this node and of `announcers`. Others learn of skipped or
+    /// forgotten sequences only from this replica's pages, which it cannot read.
     elsewhere: Option<Rc<SeenSet>>,
+    announcers: Vec<NodeId>,
     /// Whether an operator must accept a helper that lacks writes.
     may_revert: bool,
     /// A purge floor to be applied after the rebuild.
@@ -84,6 +90,8 @@ pub(crate) struct Rebuild {
     /// The unreadable ranges at the last check, and the clock when one was last added.
     known: Vec<TokenRange>,
     found_at: Timestamp,
+    /// Since when each helper has lacked writes whose loss an operator must accept.
+    withheld_since: Option<Instant>,
 }
 
 impl Rebuild {
@@ -96,6 +104,7 @@ impl Rebuild {
             lost: None,
             known: Vec::new(),
             found_at: Timestamp::ZERO,
+            withheld_since: None,
         }
     }
 
@@ -139,7 +148,10 @@ impl Rebuild {
         self.known.clone_from(&unknown);
         let lost = self.lost.get_or_insert_with(|| unknown.clone());
         match unknown.is_empty() {
-            true => (*lost, cx.watched.serving.lacks_rebuild_source) = (Vec::new(), false),
+            true => {
+                (*lost, self.withheld_since) = (Vec::new(), None);
+                cx.watched.serving.lacks_rebuild_source = false;
+            }
             false => self.begin(cx, tracking, &unknown),
         }
     }
@@ -193,16 +205,24 @@ impl Rebuild {
             |node| cx.network.peer_shard(node, partition).expect("helpers are connected");
         let mut remaining: Vec<PeerShard> =
             std::iter::once(helper).chain(damaged).map(shard_of).collect();
-        let elsewhere = seen_elsewhere(cx, tracking, partition, self.found_at).map(Rc::new);
+        let announcers = announcers(cx, partition);
+        let elsewhere = tracking.seen_by(&announcers, partition, self.found_at).map(Rc::new);
         // No helper will ever have the writes that this replica shared only with a force-removed one.
         let has_removed =
             topology.replicas(partition).iter().any(|it| is_replaced(&cx.schema, *it));
-        let may_revert = has_removed
+        let view = View { shard: &cx.store, wall: cx.wall };
+        let is_successor = |it: &NodeId| *it != own && tracking.has_lost(*it, partition, &view);
+        let may_revert = (has_removed || topology.replicas(partition).iter().any(is_successor))
             && !cx.services.is_loss_accepted()
             && linearizable_groups(&cx.schema).contains(&partition.placement_group(bits));
         let is_forgotten = self.lost.iter().flatten().any(|it| it.overlaps(&range));
         let is_seen_partial = is_forgotten || (has_removed && !may_revert);
         let seen = match is_seen_partial {
+            true if may_revert => elsewhere.as_ref().map(|it| {
+                let mut all = SeenSet::clone(it);
+                all.union(&cx.store.seen(partition));
+                Rc::new(all)
+            }),
             true => elsewhere.clone(),
             false => Some(cx.store.seen(partition)),
         };
@@ -225,6 +245,7 @@ impl Rebuild {
             seen,
             is_seen_partial,
             elsewhere,
+            announcers,
             may_revert,
             floor: None,
         });
@@ -301,18 +322,25 @@ impl Rebuild {
         // A helper that lacks writes cannot show what is missing here.
         let own = cx.store.identity().node;
         let is_covered = filling.seen.iter().all(|(origin, here)| {
-            let elsewhere = filling.elsewhere.as_ref().filter(|_| origin == own);
-            page.seen.of(origin).covers(here)
-                || elsewhere.is_some_and(|it| page.seen.of(own).covers(it.of(own)))
+            let is_announced = origin == own || filling.announcers.contains(&NodeId(origin.0));
+            let (there, elsewhere) = (page.seen.of(origin), filling.elsewhere.as_ref());
+            there.covers(here)
+                || (is_announced && elsewhere.is_some_and(|it| there.covers(it.of(origin))))
         });
         if !is_covered && filling.remaining.is_empty() {
-            cx.watched.serving.lacks_rebuild_source |= filling.may_revert;
+            // Another helper may have the writes, or they may be on their way to this one.
+            if filling.may_revert {
+                let since = *self.withheld_since.get_or_insert(cx.now);
+                cx.watched.serving.lacks_rebuild_source |=
+                    cx.now.nanos_since(since) >= WITHHELD_NANOS;
+            }
             return self.end(cx, false);
         }
         filling.session.merging = true;
         let (range, place) = (filling.range, filling.session.place.clone());
+        let late = late_register(cx, filling.session.partition, range.first);
         cx.spawn_as(TaskOwner::Peer, "rebuild", async move {
-            Done::Rebuilt { id, page: page.rebuild(range, place).await }
+            Done::Rebuilt { id, page: page.rebuild(range, place, late).await }
         });
     }
 
@@ -393,6 +421,7 @@ impl Rebuild {
             cx.set_floor(floor);
         }
         if succeeded {
+            self.withheld_since = None;
             cx.metrics.borrow_mut().counters.ranges_refilled += 1;
             tracing::info!(
                 partition = filling.session.partition.0,
@@ -426,21 +455,34 @@ impl Rebuild {
     }
 }
 
-/// The writes of the other replicas, once all have announced them after the damage was found. A damaged replica, including
-/// this one, cannot pass on what only it has, so waiting for that could last for ever.
-fn seen_elsewhere<D: Disk, R: Runtime>(
-    cx: &Context<D, R>,
-    tracking: &Tracking,
-    partition: PartitionId,
-    found_at: Timestamp,
-) -> Option<SeenSet> {
+/// The other replicas whose announcements show what exists elsewhere. A damaged replica, including this one, cannot pass on
+/// what only it has, so waiting for that could last for ever.
+fn announcers<D: Disk, R: Runtime>(cx: &Context<D, R>, partition: PartitionId) -> Vec<NodeId> {
     let topology = &cx.network.topology;
     let token = partition.range(topology.partition_bits()).first;
     let counts = |node: &NodeId| {
         *node != topology.own() && !is_replaced(&cx.schema, *node) && !is_damaged(cx, *node, token)
     };
-    let others: Vec<NodeId> = topology.holders(partition).into_iter().filter(counts).collect();
-    tracking.seen_by(&others, partition, found_at)
+    topology.holders(partition).into_iter().filter(counts).collect()
+}
+
+/// A repair requires a majority without this replica. An incomplete one may in turn wait for writes that only this one has.
+fn late_register<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    partition: PartitionId,
+    token: Token,
+) -> LateRegister {
+    let (topology, is_accepted) = (&cx.network.topology, cx.services.is_loss_accepted());
+    let will_vote = |node: &&NodeId| {
+        **node != topology.own()
+            && !is_replaced(&cx.schema, **node)
+            && !(is_accepted && cx.reported_faults(**node, token).contains(Fault::Incomplete))
+    };
+    let replicas = topology.replicas(partition);
+    match replicas.iter().filter(will_vote).count() >= majority(replicas.len()) {
+        true => LateRegister::Repair,
+        false => LateRegister::Merge,
+    }
 }
 
 /// Whether the node is connected, and reports damage anywhere in the shard of this token.

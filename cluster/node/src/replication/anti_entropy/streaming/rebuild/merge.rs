@@ -23,6 +23,15 @@ const REGISTER_TRIES_MAX: u32 = 400;
 
 type Key = (Token, NamespaceId, Vec<u8>);
 
+/// What happens to the record of a register that is below a promise of this replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LateRegister {
+    /// The other replicas choose the key's record first.
+    Repair,
+    /// They are too few for that. Every majority then included the helper, or a replica whose data is given up.
+    Merge,
+}
+
 fn key_of(record: &RecordRef<'_>) -> Key {
     (record.token, record.namespace, record.key.to_vec())
 }
@@ -33,6 +42,7 @@ impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
         self,
         range: TokenRange,
         place: StreamPosition,
+        late: LateRegister,
     ) -> Result<MergedPage, Error> {
         let (mut ours, shard) = (self.ours(range, &place).await?, &self.shard);
         let is_wanted = |record: &RecordRef<'_>| {
@@ -50,7 +60,12 @@ impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
             Mode::Lww => shard.merge_again(record, self.runtime.wall()).map(MergedIn::Applied),
             Mode::Linearizable => {
                 let found = shard.get_readable(record.token, record.namespace, record.key).await?;
-                let merged = self.merge_register(record, found)?;
+                let merged = match self.merge_register(record, found)? {
+                    None if late == LateRegister::Merge => Some(MergedIn::Applied(
+                        self.late.merge_despite_promises(shard, record, self.runtime.wall())?,
+                    )),
+                    merged => merged,
+                };
                 tries = if merged.is_some() { 0 } else { tries + 1 };
                 merged.ok_or(Error::Busy { what: "a linearizable key is being repaired" })
             }

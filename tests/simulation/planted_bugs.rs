@@ -133,13 +133,11 @@ fn lost_write_is_excused_only_by_a_shard_that_can_have_held_it() {
         versions::check(&history).is_empty()
     });
     assert_eq!(excuses.count(), 3);
-    let halves = [(0, u64::MAX / 2), (u64::MAX / 2 + 1, u64::MAX)]
-        .map(|(first, last)| TokenRange { first: Token(first), last: Token(last) });
-    let excuses = (0..5).flat_map(|node| halves.map(|it| (node, it))).filter(|&(node, range)| {
+    for node in 0..5 {
+        let range = TokenRange { first: Token(0), last: Token(u64::MAX) };
         history.marks = vec![Mark::Damaged { node, range, at }];
-        versions::check(&history).is_empty()
-    });
-    assert_eq!(excuses.count(), 3);
+        assert!(!versions::check(&history).is_empty(), "damage alone excuses nothing");
+    }
 }
 
 /// Clients retry a write that was not answered. If the retry has another idempotency key, the write is applied twice.

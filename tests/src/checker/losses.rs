@@ -45,14 +45,25 @@ impl Survival {
 impl<'h> KeyFaults<'h> {
     pub(crate) fn of(history: &'h History, key: u32) -> KeyFaults<'h> {
         let placement = &history.placement;
+        let loser = |mark: &Mark| match *mark {
+            Mark::Damaged { node, range, .. } => {
+                range.contains(*placement.tokens.get(&key)?).then_some(node)
+            }
+            Mark::ShardsLost { shards, .. } if !placement.may_be_on(key, shards) => None,
+            _ => mark.disks_gone().map(|(node, _)| node),
+        };
+        // Damage alone excuses nothing, because the replica must refuse reads until it has the records again.
+        let has_other_loss = |node, at| {
+            let mut others =
+                history.marks.iter().filter(|it| loser(it).is_some_and(|it| it != node));
+            others.any(|it| history.converged_before(it.time()) == history.converged_before(at))
+        };
         let marks = history.marks.iter().filter_map(|mark| {
             let mark = match *mark {
-                Mark::ShardsLost { shards, .. } if !placement.may_be_on(key, shards) => {
+                Mark::ShardsLost { .. } | Mark::Damaged { .. } if loser(mark).is_none() => {
                     return None;
                 }
-                Mark::Damaged { range, .. } if !range.contains(*placement.tokens.get(&key)?) => {
-                    return None;
-                }
+                Mark::Damaged { node, at, .. } if !has_other_loss(node, at) => return None,
                 Mark::ShardsLost { node, at, .. } | Mark::Damaged { node, at, .. } => {
                     Mark::DiskLost { node, at }
                 }

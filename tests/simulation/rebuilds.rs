@@ -272,3 +272,31 @@ fn linearizable_keys_are_rebuilt_from_the_only_other_replica() {
     wait(&mut cluster, "the table is rebuilt", |it| it.is_up(0) && is_rebuilt(it));
     check(&mut cluster, options);
 }
+
+/// Node 2 has all writes, but is cut off for a while. Until then, only the empty node 1 replies to the rebuild.
+#[test]
+fn damage_and_a_lost_drive_need_no_operator_if_the_third_replica_is_complete() {
+    let options = ClusterOptions {
+        has_cache: false,
+        has_separate_drives: true,
+        shards: 2,
+        ..options(1, 3, REGISTERS)
+    };
+    let mut cluster = start(&options);
+    write(&mut cluster, 1, 0..KEYS, put(REGISTERS));
+    let table = flush(&mut cluster);
+    cluster.strike_drive(1, 0, DriveEvent::Replace);
+    cluster.network().partition(&[2].into(), 3);
+    cluster.disk(0, 0).flip_bit(&table, 400);
+    cluster.start_repair(0, true);
+    cluster.start(1);
+    let awaits_operator = |it: &SimCluster| (0..3).any(|node| it.awaits_operator(node, 0));
+    assert!(!cluster.drive_until(cluster.now().after_nanos(15 * SECOND), awaits_operator));
+    assert!(!cluster.shard(0, 0).unknown_ranges().is_empty());
+    let now = cluster.now();
+    cluster.network().heal(now);
+    wait(&mut cluster, "the block is rebuilt", |it| is_rebuilt(it) || awaits_operator(it));
+    assert!(is_rebuilt(&cluster));
+    check(&mut cluster, options);
+    assert_eq!(cluster.drive_stats().accepted_losses, 0);
+}

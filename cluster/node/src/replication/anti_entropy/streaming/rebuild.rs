@@ -63,6 +63,7 @@ struct Filling {
     announcers: Vec<NodeId>,
     /// Whether an operator must accept a helper that lacks writes.
     may_revert: bool,
+    late: LateRegister,
     /// A purge floor to be applied after the rebuild.
     floor: Option<Floor>,
 }
@@ -205,14 +206,22 @@ impl Rebuild {
             |node| cx.network.peer_shard(node, partition).expect("helpers are connected");
         let mut remaining: Vec<PeerShard> =
             std::iter::once(helper).chain(damaged).map(shard_of).collect();
-        let announcers = announcers(cx, partition);
+        let mut announcers = announcers(cx, partition);
         let elsewhere = tracking.seen_by(&announcers, partition, self.found_at).map(Rc::new);
+        // Before that version, a damaged replica that has their writes would not be read.
+        announcers.retain(|_| cx.schema.level() >= SYNC_FAILED_LEVEL);
         // No helper will ever have the writes that this replica shared only with a force-removed one.
         let has_removed =
             topology.replicas(partition).iter().any(|it| is_replaced(&cx.schema, *it));
         let view = View { shard: &cx.store, wall: cx.wall };
         let is_successor = |it: &NodeId| *it != own && tracking.has_lost(*it, partition, &view);
-        let may_revert = (has_removed || topology.replicas(partition).iter().any(is_successor))
+        let replicas = topology.replicas(partition);
+        let successor_count = replicas.iter().copied().filter(is_successor).count();
+        let has_intact = replicas
+            .iter()
+            .any(|it| *it != own && !is_successor(it) && !is_replaced(&cx.schema, *it));
+        let may_revert = (has_removed
+            || (successor_count > 0 && successor_count + 1 >= majority(replicas.len())))
             && !cx.services.is_loss_accepted()
             && linearizable_groups(&cx.schema).contains(&partition.placement_group(bits));
         let is_forgotten = self.lost.iter().flatten().any(|it| it.overlaps(&range));
@@ -246,7 +255,9 @@ impl Rebuild {
             is_seen_partial,
             elsewhere,
             announcers,
-            may_revert,
+            // A successor is expected to lack writes.
+            may_revert: may_revert && !(is_successor(&helper) && has_intact),
+            late: late_register(cx, tracking, partition, range.first),
             floor: None,
         });
         self.request_page(cx);
@@ -328,7 +339,7 @@ impl Rebuild {
                 || (is_announced && elsewhere.is_some_and(|it| there.covers(it.of(origin))))
         });
         if !is_covered && filling.remaining.is_empty() {
-            // Another helper may have the writes, or they may be on their way to this one.
+            // The writes may be on their way to the helper.
             if filling.may_revert {
                 let since = *self.withheld_since.get_or_insert(cx.now);
                 cx.watched.serving.lacks_rebuild_source |=
@@ -338,7 +349,7 @@ impl Rebuild {
         }
         filling.session.merging = true;
         let (range, place) = (filling.range, filling.session.place.clone());
-        let late = late_register(cx, filling.session.partition, range.first);
+        let late = filling.late;
         cx.spawn_as(TaskOwner::Peer, "rebuild", async move {
             Done::Rebuilt { id, page: page.rebuild(range, place, late).await }
         });
@@ -421,7 +432,7 @@ impl Rebuild {
             cx.set_floor(floor);
         }
         if succeeded {
-            self.withheld_since = None;
+            (self.withheld_since, cx.watched.serving.lacks_rebuild_source) = (None, false);
             cx.metrics.borrow_mut().counters.ranges_refilled += 1;
             tracing::info!(
                 partition = filling.session.partition.0,
@@ -469,6 +480,7 @@ fn announcers<D: Disk, R: Runtime>(cx: &Context<D, R>, partition: PartitionId) -
 /// A repair requires a majority without this replica. An incomplete one may in turn wait for writes that only this one has.
 fn late_register<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
+    tracking: &Tracking,
     partition: PartitionId,
     token: Token,
 ) -> LateRegister {
@@ -476,6 +488,7 @@ fn late_register<D: Disk, R: Runtime>(
     let will_vote = |node: &&NodeId| {
         **node != topology.own()
             && !is_replaced(&cx.schema, **node)
+            && tracking.has_kept(**node, partition) != Some(false)
             && !(is_accepted && cx.reported_faults(**node, token).contains(Fault::Incomplete))
     };
     let replicas = topology.replicas(partition);

@@ -1,6 +1,6 @@
 //! Records in the histories what clients cannot see: topologies, removals, the nodes' clocks, damage and completed rebuilds.
 //!
-//! Invariant: it changes nothing in the cluster. Checkers use these records only to narrow what a fault excuses.
+//! Invariant: it changes nothing in the cluster. Checkers use these records only to decide what a fault excuses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

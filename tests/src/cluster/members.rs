@@ -117,7 +117,7 @@ impl SimCluster {
     }
 
     /// Sets the number of replicas of all namespaces in the first and in the second data centre. With one data
-    /// centre, it sets `n`.
+    /// centre, it sets `n`. The default level stays `quorum`, which the histories assume.
     pub fn set_replica_counts(&mut self, near: u8, far: u8) {
         let names: Vec<String> = self
             .schemas()
@@ -125,9 +125,10 @@ impl SimCluster {
             .map_or_else(Vec::new, |it| it.iter().map(|it| it.name.clone()).collect());
         let dc = [("dc", near), ("far", far)].into_iter().filter(|(_, copies)| *copies > 0);
         let dc = dc.map(|(dc, copies)| (dc.to_owned(), copies)).collect();
+        let quorum = Some(annulus_node::metadata::namespaces::Level::Quorum);
         let settings = match self.centres {
             1 => Settings { n: Some(near + far), ..Settings::default() },
-            _ => Settings { dc: Some(dc), ..Settings::default() },
+            _ => Settings { dc: Some(dc), w: quorum, r: quorum, ..Settings::default() },
         };
         let set = Command::NsSet(NsChange { name: names.join(","), settings });
         self.change_members(set.name(), set.arguments());

@@ -138,6 +138,14 @@ fn lost_write_is_excused_only_by_a_shard_that_can_have_held_it() {
         history.marks = vec![Mark::Damaged { node, range, at }];
         assert!(!versions::check(&history).is_empty(), "damage alone excuses nothing");
     }
+    let pairs = (0..5).flat_map(|damaged| (0..5).map(move |other| (damaged, other)));
+    let excuses = pairs.filter(|&(damaged, other)| {
+        let range = TokenRange { first: Token(0), last: Token(u64::MAX) };
+        let earlier = Mark::DiskLost { node: other, at: history.events[0].invoked - 1 };
+        history.marks = vec![earlier, Mark::Damaged { node: damaged, range, at }];
+        versions::check(&history).is_empty()
+    });
+    assert_eq!(excuses.count(), 3 * 2, "both nodes must be replicas");
 }
 
 /// Clients retry a write that was not answered. If the retry has another idempotency key, the write is applied twice.

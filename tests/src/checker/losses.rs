@@ -3,7 +3,7 @@
 //! Invariant: a fault counts against a write only if it struck a shard that can have held the write, and only until that
 //! shard was rebuilt. A node that leaves cleanly costs nothing.
 
-use crate::history::{History, Mark, Receipt, origin_of};
+use crate::history::{Event, History, Mark, Receipt, origin_of};
 
 /// The marks that concern one key.
 #[derive(Debug)]
@@ -52,11 +52,19 @@ impl<'h> KeyFaults<'h> {
             Mark::ShardsLost { shards, .. } if !placement.may_be_on(key, shards) => None,
             _ => mark.disks_gone().map(|(node, _)| node),
         };
+        let may_hold = |node, at| {
+            let writes = history.events.iter().filter(|it| it.key == key && it.invoked <= at);
+            let has_hint =
+                |it: &Receipt| it.version.dot.origin == origin_of(node) || it.acks > it.primary;
+            placement.may_be_replica(key, node, at)
+                || writes.filter_map(Event::receipt).any(|it| has_hint(&it))
+        };
         // Damage alone excuses nothing, because the replica must refuse reads until it has the records again.
         let has_other_loss = |node, at| {
-            let mut others =
-                history.marks.iter().filter(|it| loser(it).is_some_and(|it| it != node));
-            others.any(|it| history.converged_before(it.time()) == history.converged_before(at))
+            history.marks.iter().any(|mark| {
+                loser(mark).is_some_and(|it| it != node && may_hold(it, mark.time()))
+                    && history.converged_before(mark.time()) == history.converged_before(at)
+            })
         };
         let marks = history.marks.iter().filter_map(|mark| {
             let mark = match *mark {

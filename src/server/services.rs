@@ -202,6 +202,10 @@ impl NodeServices for Services {
         self.node.admission.replacement.is_loss_accepted()
     }
 
+    fn accepted_losses(&self) -> u64 {
+        self.node.admission.replacement.accepted_losses()
+    }
+
     fn was_down_at(&self, time: annulus_engine::model::Timestamp) -> bool {
         self.node.admission.downtime.contains(time)
     }

@@ -7,9 +7,9 @@ use annulus_engine::model::NamespaceId;
 use annulus_engine::sim::{Fault, Op, Rule};
 use annulus_net::wire::fields::Level;
 use annulus_tests::calls::{PlannedCall, Verb};
-use annulus_tests::cluster::{ClusterOptions, DriveEvent, LWW, REGISTERS, SimCluster};
+use annulus_tests::cluster::{ClusterOptions, DriveEvent, LWW, REGISTERS, SIBLINGS, SimCluster};
 
-use crate::regressions::{KEYS, SECOND, check, options, put, start, wait, write};
+use crate::regressions::{KEYS, SECOND, check, events, options, put, start, wait, write};
 
 const MS: u64 = SECOND / 1000;
 
@@ -34,6 +34,19 @@ fn call(cluster: &mut SimCluster, namespace: NamespaceId, verb: Verb, level: Lev
 fn is_rebuilt(cluster: &SimCluster) -> bool {
     cluster.numbers(0, 0).metrics.counters.ranges_refilled > 0
         && cluster.shard(0, 0).unknown_ranges().is_empty()
+}
+
+fn is_damaged(cluster: &SimCluster, node: u32) -> bool {
+    !cluster.shard(node, 0).unknown_ranges().is_empty()
+}
+
+/// Kills a node, and destroys all its tables.
+fn destroy_tables(cluster: &mut SimCluster, node: u32) {
+    cluster.kill(node);
+    let disk = cluster.disk(node, 0);
+    let tables =
+        disk.files().into_iter().filter(|it| it.0.extension().is_some_and(|it| it == "sst"));
+    tables.for_each(|(path, _)| disk.truncate(&path, 10));
 }
 
 fn violations(cluster: &mut SimCluster) -> Vec<String> {
@@ -213,12 +226,22 @@ fn lose_both_copies(
         ..options(1, 3, namespace)
     };
     let mut cluster = start(&options);
-    write(&mut cluster, origin, 0..KEYS, put(namespace));
+    lose_both_copies_in(&mut cluster, namespace, origin, restarts);
+    (cluster, options)
+}
+
+fn lose_both_copies_in(
+    cluster: &mut SimCluster,
+    namespace: NamespaceId,
+    origin: u32,
+    restarts: bool,
+) {
+    write(cluster, origin, 0..KEYS, put(namespace));
     cluster.drive(SECOND);
     cluster.kill(2);
     cluster.drive(SECOND);
-    write(&mut cluster, origin, 0..KEYS, put(namespace));
-    let table = flush(&mut cluster);
+    write(cluster, origin, 0..KEYS, put(namespace));
+    let table = flush(cluster);
     cluster.strike_drive(1, 0, DriveEvent::Replace);
     if restarts {
         cluster.kill(0);
@@ -228,13 +251,10 @@ fn lose_both_copies(
         cluster.disk(0, 0).flip_bit(&table, 400);
         cluster.start_repair(0, true);
     }
-    wait(&mut cluster, "the damage is found", |it| {
-        it.is_up(0) && !it.shard(0, 0).unknown_ranges().is_empty()
-    });
+    wait(cluster, "the damage is found", |it| it.is_up(0) && is_damaged(it, 0));
     cluster.start(1);
     cluster.start(2);
     cluster.drive(30 * SECOND);
-    (cluster, options)
 }
 
 /// Node 0 waited for a replica that had the writes of node 1, and the others waited for its damaged block.
@@ -299,4 +319,127 @@ fn damage_and_a_lost_drive_need_no_operator_if_the_third_replica_is_complete() {
     assert!(is_rebuilt(&cluster));
     check(&mut cluster, options);
     assert_eq!(cluster.drive_stats().accepted_losses, 0);
+}
+
+#[test]
+fn accepted_loss_does_not_cover_a_later_one() {
+    let (mut cluster, options) = lose_both_copies(REGISTERS, 0, false);
+    cluster.accept_loss();
+    cluster.drive(30 * SECOND);
+    assert!(!is_damaged(&cluster, 0));
+    lose_both_copies_in(&mut cluster, REGISTERS, 0, false);
+    assert!(is_damaged(&cluster, 0) && cluster.awaits_operator(0, 0));
+    check(&mut cluster, options);
+}
+
+/// Only node 0 has the deletes. They are in its log, and do not name the values that its seen-set implies.
+#[test]
+fn rebuild_does_not_restore_siblings_that_a_readable_write_has_replaced() {
+    let options = ClusterOptions { has_cache: false, ..options(1, 3, SIBLINGS) };
+    let mut cluster = start(&options);
+    write(&mut cluster, 1, 0..KEYS, put(SIBLINGS));
+    flush(&mut cluster);
+    cluster.network().partition(&[0].into(), 3);
+    let delete = PlannedCall { verb: Verb::Delete, level: Level::Count(1), ..put(SIBLINGS) };
+    write(&mut cluster, 0, 0..KEYS, delete);
+    destroy_tables(&mut cluster, 0);
+    cluster.start(0);
+    wait(&mut cluster, "the damage is found", |it| it.is_up(0) && is_damaged(it, 0));
+    let now = cluster.now();
+    cluster.network().heal(now);
+    wait(&mut cluster, "the table is rebuilt", is_rebuilt);
+    cluster.drive(5 * SECOND);
+    call(&mut cluster, SIBLINGS, Verb::Get, Level::All);
+    wait(&mut cluster, "the read ends", SimCluster::are_clients_idle);
+    let read = events(&cluster, SIBLINGS).last().unwrap();
+    assert!(read.reading().is_some_and(|it| it.values.is_empty()), "{read:?}");
+    check(&mut cluster, options);
+}
+
+/// Node 1 has a later value of each key, but lacks the one that node 0 has lost. It is damaged too, so node 0 merges its
+/// states before those of node 2.
+#[test]
+fn state_from_a_damaged_replica_does_not_replace_lost_siblings() {
+    let options = ClusterOptions {
+        has_cache: false,
+        has_separate_drives: true,
+        partition_bits: 0,
+        ..options(1, 3, SIBLINGS)
+    };
+    let mut cluster = start(&options);
+    cluster.network().partition(&[1].into(), 3);
+    write(&mut cluster, 0, 0..KEYS, put(SIBLINGS));
+    flush(&mut cluster);
+    write(&mut cluster, 1, 0..KEYS, PlannedCall { level: Level::Count(1), ..put(SIBLINGS) });
+    cluster.flush(1, 0);
+    cluster.drive(3 * SECOND);
+    let disk = cluster.disk(1, 0);
+    let is_table = |it: &(PathBuf, u64)| it.0.extension().is_some_and(|it| it == "sst");
+    disk.flip_bit(&disk.files().into_iter().find(is_table).unwrap().0, 400);
+    cluster.start_repair(1, true);
+    wait(&mut cluster, "the damage is found", |it| is_damaged(it, 1));
+    destroy_tables(&mut cluster, 0);
+    let now = cluster.now();
+    cluster.network().heal(now);
+    cluster.network().cut(1, 2);
+    cluster.network().cut(2, 1);
+    cluster.start(0);
+    wait(&mut cluster, "the table is rebuilt", |it| it.is_up(0) && is_rebuilt(it));
+    check(&mut cluster, options);
+}
+
+/// Each rebuild waited for a repair of the keys, which required the vote of the other damaged replica.
+#[test]
+fn same_linearizable_keys_are_rebuilt_on_two_replicas_and_revert_only_if_accepted() {
+    for has_third_copy in [true, false] {
+        let options = ClusterOptions {
+            has_cache: false,
+            has_separate_drives: true,
+            ..options(1, 3, REGISTERS)
+        };
+        let mut cluster = start(&options);
+        if !has_third_copy {
+            cluster.kill(2);
+            cluster.drive(SECOND);
+        }
+        write(&mut cluster, 0, 0..KEYS, put(REGISTERS));
+        flush(&mut cluster);
+        (0..2).for_each(|node| destroy_tables(&mut cluster, node));
+        (0..3).for_each(|node| cluster.start(node));
+        cluster.drive(30 * SECOND);
+        assert!(has_third_copy || is_damaged(&cluster, 0) && is_damaged(&cluster, 1));
+        assert!((0..2).all(|it| !is_damaged(&cluster, it) || cluster.awaits_operator(it, 0)));
+        check(&mut cluster, options);
+    }
+}
+
+/// Node 1 crashes before its first catch-up. It then needs the sequences that node 0 has skipped, and node 0 needed its vote.
+#[test]
+fn rebuild_ends_beside_a_replica_that_has_never_voted() {
+    let mut staged = 0;
+    for seed in 0..8 {
+        let options = ClusterOptions { has_cache: false, ..options(seed, 3, REGISTERS) };
+        let mut cluster = SimCluster::new(&options);
+        cluster.quiet();
+        (0..3).for_each(|node| cluster.start(node));
+        let votes = |cluster: &SimCluster, node| {
+            cluster.is_up(node) && cluster.shard(node, 0).gaps().is_empty()
+        };
+        wait(&mut cluster, "two nodes vote", |it| votes(it, 0) && votes(it, 2));
+        if votes(&cluster, 1) {
+            continue;
+        }
+        staged += 1;
+        cluster.crash(1);
+        cluster.drive(6 * SECOND);
+        write(&mut cluster, 0, 0..KEYS, put(REGISTERS));
+        flush(&mut cluster);
+        destroy_tables(&mut cluster, 0);
+        cluster.start(0);
+        cluster.drive(3 * SECOND);
+        cluster.start(1);
+        wait(&mut cluster, "the table is rebuilt", is_rebuilt);
+        check(&mut cluster, options);
+    }
+    assert!(staged > 0);
 }

@@ -142,6 +142,15 @@ pub struct PendingRead<F> {
 #[derive(Debug)]
 pub struct Found {
     best: Option<BestRecord>,
+    /// Whether unreadable data may contain a later record.
+    has_skipped: bool,
+}
+
+/// The readable record of a key.
+pub(super) struct Readable {
+    pub(super) record: Option<Record>,
+    /// Whether [`Shard::get`] would have returned it too.
+    pub(super) is_latest: bool,
 }
 
 impl Found {
@@ -233,11 +242,22 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         namespace: NamespaceId,
         key: &[u8],
     ) -> Result<Option<Record>> {
+        Ok(self.get_past_damage(token, namespace, key).await?.record)
+    }
+
+    /// The same, and whether anything was skipped.
+    pub(super) async fn get_past_damage(
+        &self,
+        token: Token,
+        namespace: NamespaceId,
+        key: &[u8],
+    ) -> Result<Readable> {
         match self.probe(token, namespace, key, |found| found.map(|record| record.to_owned())) {
-            Probe::Done(found) => Ok(found),
+            Probe::Done(record) => Ok(Readable { record, is_latest: true }),
             Probe::Pending(pending) => {
                 let found = pending.finish_by(self, Damage::Skip).await?;
-                Ok(found.record().map(|record| record.to_owned()))
+                let record = found.record().map(|record| record.to_owned());
+                Ok(Readable { record, is_latest: !found.has_skipped })
             }
         }
     }
@@ -349,6 +369,7 @@ impl<F: File> PendingRead<F> {
         let PendingRead { set, token, namespace, key, search, step } = &mut *self;
         let set = set.take().expect("a read is finished once");
         let wanted = LookupKey { token: *token, namespace: *namespace, key };
+        let mut has_skipped = false;
         loop {
             let (table, read) = match std::mem::replace(step, Step::Done) {
                 Step::Done => break,
@@ -362,15 +383,17 @@ impl<F: File> PendingRead<F> {
                 }
             };
             if let Err(error) = read {
+                has_skipped |= !set.layout().is_voided(table, &error);
                 shard.skip_unreadable(&set, table, error, damage)?;
                 search.position += 1;
             }
             *step = search.run(wanted, set.candidates(wanted.token), &mut loaded);
         }
-        if damage == Damage::Fail {
-            shard.check_lost(&set, wanted.token, search.floor.map(|(stamp, _)| stamp))?;
+        match shard.check_lost(&set, wanted.token, search.floor.map(|(stamp, _)| stamp)) {
+            Err(error) if damage == Damage::Fail => return Err(error),
+            checked => has_skipped |= checked.is_err(),
         }
-        let found = Found { best: search.best.take() };
+        let found = Found { best: search.best.take(), has_skipped };
         let mut spare = state.spare_reads.borrow_mut();
         if spare.len() < SPARE_READS_MAX && self.key.capacity() <= SPARE_KEY_SIZE_MAX {
             spare.push(self);

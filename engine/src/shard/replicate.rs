@@ -10,7 +10,7 @@
 //! and appended.
 
 use super::backlog::BacklogWait;
-use super::read::Damage;
+use super::read::Readable;
 use super::{Merge, Shard};
 use crate::disk::Disk;
 use crate::log::{Control, Lsn};
@@ -129,6 +129,28 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// # Errors
     /// As [`Shard::merge_in_state`].
     pub async fn merge_state_again(&self, record: &RecordRef<'_>) -> Result<MergedIn> {
+        self.merge_stored_state(record, None).await
+    }
+
+    /// The same for a replica that had seen `sender`. If it lacks a write, that write may have replaced its values,
+    /// which a stripped state does not show. The local state is then filled, unless a later one may be unreadable.
+    ///
+    /// # Errors
+    /// As [`Shard::merge_in_state`].
+    #[doc(hidden)]
+    pub async fn restore_state(
+        &self,
+        record: &RecordRef<'_>,
+        sender: &SeenSet,
+    ) -> Result<MergedIn> {
+        self.merge_stored_state(record, Some(sender)).await
+    }
+
+    async fn merge_stored_state(
+        &self,
+        record: &RecordRef<'_>,
+        sender: Option<&SeenSet>,
+    ) -> Result<MergedIn> {
         let bad = |error| Error::Invalid { what: format!("invalid replicated record: {error}") };
         let theirs = KeyState::of_record(record).map_err(bad)?;
         let is_put = theirs.siblings().iter().any(|sibling| !sibling.is_delete);
@@ -138,13 +160,17 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         self.clock_observe(newest, self.state.runtime.wall())?;
         loop {
             let (token, namespace, key) = (record.token, record.namespace, record.key);
-            let current = self.get_settled_by(Damage::Skip, token, namespace, key).await?;
-            let Some(current) = current else { continue };
+            let read = || self.get_past_damage(token, namespace, key);
+            let read = self.read_settled(token.for_key(namespace, key), namespace, read).await?;
+            let Some(Readable { record: current, is_latest }) = read else { continue };
             // No await from here on, so no other write can intervene.
-            let damaged = |error| Error::corrupt(&self.state.dir, 0, format!("{error}"));
-            let ours = match &current {
-                Some(current) => KeyState::of_borrowed(current).map_err(damaged)?,
-                None => KeyState::new(),
+            let is_behind = |sender: &SeenSet| {
+                !self.with_seen(self.partition_of(token), |own| sender.covers(own))
+            };
+            let base = self.base_of(token);
+            let ours = match is_latest && sender.is_some_and(is_behind) {
+                true => self.state_of(current.as_ref(), &base)?,
+                false => self.state_of(current.as_ref(), &VersionVector::new())?,
             };
             let merged = ours.merge(&theirs);
             let is_same = merged.siblings() == ours.siblings();
@@ -154,7 +180,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             let noted: Vec<Dot> = merged.siblings().iter().map(|sibling| sibling.dot).collect();
             let incarnation = self.state.incarnation_of(token);
             let like = RecordRef { incarnation, ..*record };
-            let stored = self.stored(merged, &self.base_of(token), &like, current.as_ref());
+            let stored = self.stored(merged, &base, &like, current.as_ref());
             let lsn = self.append(&stored.as_ref(), false)?;
             self.note_own(token, noted);
             return Ok(MergedIn::Applied(lsn));

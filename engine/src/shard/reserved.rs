@@ -259,9 +259,14 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Whether a write of the token is in the log and not yet visible.
     #[must_use]
     pub fn is_settling(&self, token: Token) -> bool {
-        let visible = self.state.log.visible();
-        let last = self.state.unsettled.borrow().last_of(token);
-        last.max(Some(self.state.dropped_at.get())).is_some_and(|lsn| lsn > visible)
+        self.unsettled(token, None).is_some()
+    }
+
+    /// The same for one namespace. Equal keys of several namespaces can have the same token.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_settling_in(&self, token: Token, namespace: NamespaceId) -> bool {
+        self.unsettled(token, Some(namespace)).is_some()
     }
 
     /// The record of a key, including every write that the log had accepted before this returns.

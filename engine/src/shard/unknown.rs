@@ -91,6 +91,37 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         Ok(())
     }
 
+    /// Makes reads of an unknown range fail for all records up to `newest`, also after a restart, until the range is
+    /// cleared. Records that may be incomplete can be merged afterwards.
+    ///
+    /// # Errors
+    /// `ClockSkew`, and I/O errors. State: unchanged.
+    #[doc(hidden)]
+    pub async fn extend_unknown(&self, range: TokenRange, newest: Timestamp) -> Result<()> {
+        let (state, set) = (&*self.state, self.state.tables.current());
+        self.clock_observe(newest, state.runtime.wall())?;
+        let lost = set.layout().lost.iter().filter(|lost| lost.range.overlaps(&range));
+        if lost.clone().any(|lost| lost.range == range && lost.max_timestamp >= newest) {
+            return Ok(());
+        }
+        let damaged = || {
+            let all = state.damaged.borrow();
+            all.iter().find(|it| it.left.contains(range.first)).map(|it| it.table)
+        };
+        let table = lost.map(|lost| lost.table).next().or_else(damaged).unwrap_or(LOG);
+        let edit = |layout: &Layout| {
+            let is_superseded =
+                |it: &&Lost| (it.table, it.range) == (table, range) && it.max_timestamp <= newest;
+            let kept = layout.lost.iter().filter(|it| !is_superseded(it)).copied();
+            let lost = kept.chain([Lost { table, range, max_timestamp: newest }]).collect();
+            let metadata = EditMetadata { lost: Some(lost), ..EditMetadata::default() };
+            TableSetEdit { facts: metadata, ..TableSetEdit::default() }
+        };
+        state.tables.commit(Vec::new(), edit).await?;
+        state.tables_max.set(state.tables_max.get().max(newest));
+        Ok(())
+    }
+
     /// Records a damaged block. Returns whether it is new.
     pub(super) fn note_damage(&self, error: &Error) -> bool {
         let Error::Corrupt { path, offset, .. } = error else { return false };
@@ -118,7 +149,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         found: Option<Timestamp>,
     ) -> Result<()> {
         let hides = |lost: &&Lost| {
-            lost.range.contains(token) && found.is_none_or(|found| found < lost.max_timestamp)
+            lost.range.contains(token) && found.is_none_or(|found| found <= lost.max_timestamp)
         };
         match set.layout().lost.iter().find(hides) {
             None => Ok(()),
@@ -148,6 +179,13 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             );
         }
         let path = self.state.tables.identity(lost.table).path;
+        if self.state.tables.current().table(lost.table).is_some() {
+            return Error::corrupt(
+                path,
+                0,
+                "the table has a damaged block; its records are missing",
+            );
+        }
         let path = path.with_file_name(quarantine_name(lost.table));
         Error::corrupt(path, 0, "the table was damaged and quarantined; its records are missing")
     }

@@ -15,7 +15,7 @@ use super::partition_bits::PartitionBits;
 use crate::log::{Control, Lsn};
 use crate::model::partition_table::PartitionTable;
 use crate::model::timestamp::HybridClock;
-use crate::model::{PartitionId, RecordRef, Timestamp, Token, WallMicros};
+use crate::model::{NamespaceId, PartitionId, RecordRef, Timestamp, Token, WallMicros};
 use crate::replicas::FIRST_INCARNATION;
 
 /// How far timestamps are reserved in advance, in microseconds.
@@ -275,6 +275,7 @@ pub(crate) struct Unsettled {
 struct UnsettledWrite {
     lsn: Lsn,
     token: Token,
+    namespace: NamespaceId,
     /// The number of the previous write to the same slot.
     previous: u32,
 }
@@ -302,7 +303,12 @@ impl Unsettled {
         self.settle(visible);
         debug_assert!(lsn > visible || self.waiting.is_empty(), "writes become visible in order");
         if lsn > visible {
-            self.waiting.push_back(UnsettledWrite { lsn, token, previous });
+            self.waiting.push_back(UnsettledWrite {
+                lsn,
+                token,
+                namespace: record.namespace,
+                previous,
+            });
             if is_own {
                 self.own.push_back((lsn, record.timestamp));
             }
@@ -330,16 +336,16 @@ impl Unsettled {
         self.own.front().map(|(_, timestamp)| *timestamp)
     }
 
-    /// The last write of the token that may not be visible.
+    /// The last write of the token that may not be visible, in one namespace or in any.
     #[inline]
-    pub(crate) fn last_of(&self, token: Token) -> Option<Lsn> {
+    pub(crate) fn last_of(&self, token: Token, namespace: Option<NamespaceId>) -> Option<Lsn> {
         let (mut number, mut end) = (self.writes_of(token), self.waiting.len());
         loop {
             let age = self.number.wrapping_sub(number) as usize;
             // A number from before a wrap-around may point anywhere, so the search only moves backwards.
             end = self.waiting.len().checked_sub(age + 1).filter(|at| *at < end)?;
             let write = &self.waiting[end];
-            if write.token == token {
+            if write.token == token && namespace.is_none_or(|it| it == write.namespace) {
                 return Some(write.lsn);
             }
             number = write.previous;
@@ -361,7 +367,7 @@ impl Unsettled {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Dot, Kind, NamespaceId, Value};
+    use crate::model::{Dot, Kind, Value};
 
     #[test]
     fn ceiling_is_reserved_once_before_it_is_reached() {
@@ -428,12 +434,14 @@ mod tests {
         unsettled.push(Lsn(1), &record(7, 10), true, Lsn(0));
         unsettled.push(Lsn(2), &record(9, 4), false, Lsn(0));
         assert_eq!(unsettled.oldest(Lsn(0)), Some(Timestamp(10)));
-        assert_eq!(unsettled.last_of(Token(7)), Some(Lsn(1)));
+        let namespace = record(7, 10).namespace;
+        assert_eq!(unsettled.last_of(Token(7), Some(namespace)), Some(Lsn(1)));
+        assert_eq!(unsettled.last_of(Token(7), Some(NamespaceId(namespace.0 + 8))), None);
         assert_ne!(unsettled.writes_of(Token(7)), before);
         unsettled.push(Lsn(3), &record(9, 12), true, Lsn(2));
         assert_eq!(unsettled.oldest(Lsn(2)), Some(Timestamp(12)));
-        assert_eq!(unsettled.last_of(Token(7)), None);
-        assert_eq!(unsettled.last_of(Token(9)), Some(Lsn(3)));
+        assert_eq!(unsettled.last_of(Token(7), None), None);
+        assert_eq!(unsettled.last_of(Token(9), None), Some(Lsn(3)));
     }
 
     #[test]
@@ -449,7 +457,7 @@ mod tests {
         }
         for (token, lsn) in (0..).zip(last) {
             let expected = (lsn > 6000 - WAITING).then_some(Lsn(lsn));
-            assert_eq!(unsettled.last_of(Token(token)), expected, "token {token}");
+            assert_eq!(unsettled.last_of(Token(token), None), expected, "token {token}");
         }
     }
 }

@@ -9,7 +9,7 @@
 
 use super::Shard;
 use super::backlog::BacklogWait;
-use super::read::{Damage, Probe};
+use super::read::Probe;
 use crate::disk::Disk;
 use crate::log::Lsn;
 use crate::model::causality::{InvalidState, KeyState, Sibling};
@@ -125,7 +125,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
         self.admit_mutation(mutation)?;
         let Mutation { token, namespace, key, .. } = *mutation;
-        if self.unsettled(token.for_key(namespace, key)).is_some() {
+        if self.is_settling_in(token.for_key(namespace, key), namespace) {
             return Ok(None);
         }
         let live = |record: RecordRef<'_>| live_version(&record, wall);
@@ -205,9 +205,10 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     }
 
     /// The last write that may concern the key and that reads do not see.
-    fn unsettled(&self, token: Token) -> Option<Lsn> {
+    pub(super) fn unsettled(&self, token: Token, namespace: Option<NamespaceId>) -> Option<Lsn> {
         let state = &*self.state;
-        let last = state.unsettled.borrow().last_of(token).max(Some(state.dropped_at.get()));
+        let last =
+            state.unsettled.borrow().last_of(token, namespace).max(Some(state.dropped_at.get()));
         last.filter(|lsn| *lsn > state.log.visible())
     }
 
@@ -478,27 +479,25 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         namespace: NamespaceId,
         key: &[u8],
     ) -> Result<Option<Option<Record>>> {
-        self.get_settled_by(Damage::Fail, token, namespace, key).await
+        self.read_settled(token.for_key(namespace, key), namespace, || {
+            self.get(token, namespace, key)
+        })
+        .await
     }
 
-    /// As [`Shard::get_settled`], with a choice of how to handle damage.
-    pub(super) async fn get_settled_by(
+    /// As [`Shard::get_settled`], for any read of the key.
+    pub(super) async fn read_settled<T, F: Future<Output = Result<T>>>(
         &self,
-        damage: Damage,
-        token: Token,
+        key_token: Token,
         namespace: NamespaceId,
-        key: &[u8],
-    ) -> Result<Option<Option<Record>>> {
+        read: impl FnOnce() -> F,
+    ) -> Result<Option<T>> {
         let state = &*self.state;
-        let key_token = token.for_key(namespace, key);
-        while let Some(lsn) = self.unsettled(key_token) {
+        while let Some(lsn) = self.unsettled(key_token, Some(namespace)) {
             state.log.wait_visible(lsn).await?;
         }
         let before = (state.writes_of(key_token), state.dropped_at.get());
-        let current = match damage {
-            Damage::Fail => self.get(token, namespace, key).await?,
-            Damage::Skip => self.get_readable(token, namespace, key).await?,
-        };
+        let current = read().await?;
         let after = (state.writes_of(key_token), state.dropped_at.get());
         Ok((before == after).then_some(current))
     }

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use annulus_engine::model::WallMicros;
+use annulus_engine::model::{Instant, WallMicros};
 use annulus_engine::sim::{Fault, Op, Rule, SimDisk};
-use annulus_node::health::Fault::{MajorityLost, ReplicasLost};
+use annulus_node::health::Fault::{Damaged, Incomplete, MajorityLost, ReplicasLost};
 use annulus_node::internal::{Lineage, Provenance, ShardDirectory, Stage};
 
 use super::host::Host;
@@ -16,6 +16,9 @@ use super::monitor::{Drive, Monitor, NOTE_NANOS};
 use super::{FULL_DISK_BYTES, SimCluster, disk_options};
 use crate::history::{Mark, Shards};
 use crate::network::ShardAddress;
+
+/// How long an operator waits for the effect of an accepted loss.
+const ACCEPTANCE_PAUSE_NANOS: u64 = 5_000_000_000;
 
 /// What happens to the drive of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +73,8 @@ pub(super) struct Drives {
     copies: BTreeMap<(u32, u32), UnmountedDisk>,
     /// Whether an operator accepts every loss that a node reports.
     pub(super) accepts_losses: bool,
+    /// When that operator looks at the nodes again.
+    next_acceptance: Instant,
     pub(super) stats: DriveStats,
 }
 
@@ -255,8 +260,10 @@ impl SimCluster {
             self.drives.stats.lost += 1;
             files.lineages.iter_mut().for_each(|it| *it = it.without_original());
         }
-        let is_accepted = replacement.is_loss_accepted();
-        if self.drives.accepts_losses && !is_accepted && self.awaits_operator(node, shard) {
+        if self.drives.accepts_losses
+            && now >= self.drives.next_acceptance
+            && self.awaits_operator(node, shard)
+        {
             self.accept_loss();
         }
     }
@@ -270,13 +277,21 @@ impl SimCluster {
         })
     }
 
-    /// Does on the incomplete nodes what `annulus recover --force` does.
+    /// Does on the incomplete and the damaged nodes what `annulus recover --force` does.
     pub fn accept_loss(&mut self) {
         self.note("an operator accepts the loss".to_owned());
         self.history_log.mark(Mark::LossAccepted { at: self.now().0 });
         self.drives.stats.accepted_losses += 1;
-        let monitors = self.nodes.iter().filter_map(|node| node.hosts[0].monitor());
-        monitors.for_each(|it| it.replacement.accept_loss());
+        self.drives.next_acceptance = self.now().after_nanos(ACCEPTANCE_PAUSE_NANOS);
+        for node in &self.nodes {
+            let Some(monitor) = node.hosts[0].monitor() else { continue };
+            let mut faults = node.hosts.iter().filter_map(Host::server).map(|it| it.faults());
+            if monitor.replacement.may_lack_data()
+                || faults.any(|it| it.contains(Incomplete) || it.contains(Damaged))
+            {
+                monitor.replacement.accept_loss();
+            }
+        }
     }
 }
 

@@ -270,6 +270,10 @@ impl NodeServices for ServicesOf {
         self.0.monitor.replacement.is_loss_accepted()
     }
 
+    fn accepted_losses(&self) -> u64 {
+        self.0.monitor.replacement.accepted_losses()
+    }
+
     fn obeys(&self, rule: SafetyRule) -> bool {
         self.2 != Some(rule)
     }

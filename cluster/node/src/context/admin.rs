@@ -146,12 +146,18 @@ pub trait NodeServices {
     #[doc(hidden)]
     fn note_can_vote(&self, _shard: u32, _generation: u32) {}
 
-    /// Records that an operator accepts the loss of what only lost replicas had. It lasts until the node restarts.
+    /// Records that an operator accepts the loss of what only lost replicas had.
     fn accept_loss(&self) {}
 
     /// Whether [`NodeServices::accept_loss`] was called on this node.
     fn is_loss_accepted(&self) -> bool {
         false
+    }
+
+    /// How often it was called. Damage that is found later requires another call.
+    #[doc(hidden)]
+    fn accepted_losses(&self) -> u64 {
+        self.is_loss_accepted().into()
     }
 
     /// Whether, according to its data directory, the whole node was down at this time.

@@ -59,7 +59,7 @@ struct State {
     caught_up: BTreeMap<usize, Option<Lsn>>,
     /// The most that each node has remembered since this start.
     reports: BTreeMap<NodeId, Remembered>,
-    is_loss_accepted: bool,
+    accepted_losses: u64,
     successors: BTreeSet<u32>,
     confirmed: BTreeSet<u32>,
 }
@@ -174,11 +174,15 @@ impl Replacement {
 
     /// Records that an operator accepts the loss of what only lost replicas had.
     pub fn accept_loss(&self) {
-        self.lock().is_loss_accepted = true;
+        self.lock().accepted_losses += 1;
     }
 
     pub fn is_loss_accepted(&self) -> bool {
-        self.lock().is_loss_accepted
+        self.accepted_losses() > 0
+    }
+
+    pub fn accepted_losses(&self) -> u64 {
+        self.lock().accepted_losses
     }
 
     /// Checks whether shard number `index` of `count` has caught up. Each shard calls this periodically.

@@ -11,33 +11,30 @@
 //! A shard that opens with a loss may have forgotten what it had seen. Its helper must have all that the other replicas have.
 //! That also suffices for the writes of each of those replicas, which may have lost the only other copy of one.
 //! A replica that is damaged too cannot bring the helper up to date, so whatever it can read of the range is merged first.
+//! `sources.rs` has these rules.
 //!
 //! Invariant: until then reads of the range fail here and are served by other replicas; "absent" is never
 //! returned. During a rebuild the partition's purge floor does not advance, so that tombstones of the
 //! meantime still cover what an older page brings back.
 
 mod merge;
+mod sources;
 
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{Floor, PeerShard, Tracking};
-use annulus_cluster::member::majority;
 use annulus_cluster::message::PeerMessage;
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::seen::SeenSet;
-use annulus_engine::model::{Instant, PartitionId, Timestamp, Token, TokenRange};
+use annulus_engine::model::{Instant, PartitionId, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
 
-use self::merge::LateRegister;
-use crate::commands::loss::linearizable_groups;
+use self::sources::{Incident, Terms, has_linearizable_keys, is_damaged};
 use crate::context::answer::PeerRequest;
 use crate::context::done::{Done, MergedPage};
-use crate::context::view::View;
 use crate::context::{Context, TaskOwner};
-use crate::health::Fault;
-use crate::health::is_replaced;
 use crate::replication::anti_entropy::streaming::catch_up::SYNC_FAILED_LEVEL;
 use crate::replication::anti_entropy::streaming::page::ReceivedPage;
 use crate::replication::anti_entropy::streaming::session::{LatePageAction, Session};
@@ -53,17 +50,7 @@ struct Filling {
     range: TokenRange,
     /// The replicas to read after the session's: the helper, and on top of it the damaged ones.
     remaining: Vec<PeerShard>,
-    /// The writes that the helper must have seen.
-    seen: Rc<SeenSet>,
-    /// `seen` may lack writes that this replica has shared only with a damaged one.
-    is_seen_partial: bool,
-    /// If known, it replaces `seen` for the sequences of this node and of `announcers`. Others learn of skipped or
-    /// forgotten sequences only from this replica's pages, which it cannot read.
-    elsewhere: Option<Rc<SeenSet>>,
-    announcers: Vec<NodeId>,
-    /// Whether an operator must accept a helper that lacks writes.
-    may_revert: bool,
-    late: LateRegister,
+    terms: Terms,
     /// A purge floor to be applied after the rebuild.
     floor: Option<Floor>,
 }
@@ -86,11 +73,9 @@ pub(crate) struct Rebuild {
     next_check: Instant,
     /// Counts attempts that have not succeeded, so that ranges and helpers alternate.
     attempts: usize,
-    /// The ranges that were unreadable when the shard opened, until all are rebuilt.
-    lost: Option<Vec<TokenRange>>,
-    /// The unreadable ranges at the last check, and the clock when one was last added.
-    known: Vec<TokenRange>,
-    found_at: Timestamp,
+    /// The unreadable ranges at the last check; `None` before the first.
+    known: Option<Vec<TokenRange>>,
+    incident: Incident,
     /// Since when each helper has lacked writes whose loss an operator must accept.
     withheld_since: Option<Instant>,
 }
@@ -102,9 +87,8 @@ impl Rebuild {
             clearing: None,
             next_check: now,
             attempts: 0,
-            lost: None,
-            known: Vec::new(),
-            found_at: Timestamp::ZERO,
+            known: None,
+            incident: Incident::default(),
             withheld_since: None,
         }
     }
@@ -140,20 +124,23 @@ impl Rebuild {
         }
         self.next_check = now.after_nanos(DAMAGE_CHECK_NANOS);
         let unknown = cx.store.unknown_ranges();
-        let is_known = |new: &TokenRange| {
-            self.known.iter().any(|it| it.contains(new.first) && it.contains(new.last))
-        };
-        if self.lost.is_some() && !unknown.iter().all(is_known) {
-            self.found_at = cx.store.clock_last();
-        }
-        self.known.clone_from(&unknown);
-        let lost = self.lost.get_or_insert_with(|| unknown.clone());
-        match unknown.is_empty() {
-            true => {
-                (*lost, self.withheld_since) = (Vec::new(), None);
-                cx.watched.serving.lacks_rebuild_source = false;
+        match self.known.replace(unknown.clone()) {
+            None => self.incident.forgotten.clone_from(&unknown),
+            Some(known) => {
+                let is_known = |new: &TokenRange| {
+                    known.iter().any(|it| it.contains(new.first) && it.contains(new.last))
+                };
+                if !unknown.iter().all(is_known) {
+                    self.incident.found_at = cx.store.clock_last();
+                }
             }
-            false => self.begin(cx, tracking, &unknown),
+        }
+        if unknown.is_empty() {
+            let earlier_acceptances = cx.services.accepted_losses();
+            self.incident = Incident { earlier_acceptances, ..Incident::default() };
+            (self.withheld_since, cx.watched.serving.lacks_rebuild_source) = (None, false);
+        } else {
+            self.begin(cx, tracking, &unknown);
         }
     }
 
@@ -206,36 +193,7 @@ impl Rebuild {
             |node| cx.network.peer_shard(node, partition).expect("helpers are connected");
         let mut remaining: Vec<PeerShard> =
             std::iter::once(helper).chain(damaged).map(shard_of).collect();
-        let mut announcers = announcers(cx, partition);
-        let elsewhere = tracking.seen_by(&announcers, partition, self.found_at).map(Rc::new);
-        // Before that version, a damaged replica that has their writes would not be read.
-        announcers.retain(|_| cx.schema.level() >= SYNC_FAILED_LEVEL);
-        // No helper will ever have the writes that this replica shared only with a force-removed one.
-        let has_removed =
-            topology.replicas(partition).iter().any(|it| is_replaced(&cx.schema, *it));
-        let view = View { shard: &cx.store, wall: cx.wall };
-        let is_successor = |it: &NodeId| *it != own && tracking.has_lost(*it, partition, &view);
-        let replicas = topology.replicas(partition);
-        let successor_count = replicas.iter().copied().filter(is_successor).count();
-        let has_intact = replicas
-            .iter()
-            .any(|it| *it != own && !is_successor(it) && !is_replaced(&cx.schema, *it));
-        let may_revert = (has_removed
-            || (successor_count > 0 && successor_count + 1 >= majority(replicas.len())))
-            && !cx.services.is_loss_accepted()
-            && linearizable_groups(&cx.schema).contains(&partition.placement_group(bits));
-        let is_forgotten = self.lost.iter().flatten().any(|it| it.overlaps(&range));
-        let is_seen_partial = is_forgotten || (has_removed && !may_revert);
-        let seen = match is_seen_partial {
-            true if may_revert => elsewhere.as_ref().map(|it| {
-                let mut all = SeenSet::clone(it);
-                all.union(&cx.store.seen(partition));
-                Rc::new(all)
-            }),
-            true => elsewhere.clone(),
-            false => Some(cx.store.seen(partition)),
-        };
-        let Some(seen) = seen else { return };
+        let Some(terms) = self.incident.terms(cx, tracking, range, helper) else { return };
         tracing::warn!(
             partition = partition.0,
             first = %range.first,
@@ -246,20 +204,7 @@ impl Rebuild {
         let source = remaining.pop().expect("it contains the helper");
         let session = Session::new(partition, range.first, source, cx.now);
         assert!(self.filling.is_none(), "one rebuild runs at a time");
-        let elsewhere = elsewhere.filter(|_| !may_revert);
-        self.filling = Some(Filling {
-            session,
-            range,
-            remaining,
-            seen,
-            is_seen_partial,
-            elsewhere,
-            announcers,
-            // A successor is expected to lack writes.
-            may_revert: may_revert && !(is_successor(&helper) && has_intact),
-            late: late_register(cx, tracking, partition, range.first),
-            floor: None,
-        });
+        self.filling = Some(Filling { session, range, remaining, terms, floor: None });
         self.request_page(cx);
     }
 
@@ -302,10 +247,9 @@ impl Rebuild {
     /// Continues without a damaged replica that returns no page, if the helper can prove that it has all lost writes.
     fn give_up_replica<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         let filling = self.filling.as_mut().expect("a rebuild is in progress");
-        if filling.is_seen_partial || !filling.read_next_replica(cx.now) {
+        if !filling.terms.require_all_writes() || !filling.read_next_replica(cx.now) {
             return self.end(cx, false);
         }
-        filling.elsewhere = None;
         self.request_page(cx);
     }
 
@@ -331,16 +275,10 @@ impl Rebuild {
             return self.end(cx, false);
         };
         // A helper that lacks writes cannot show what is missing here.
-        let own = cx.store.identity().node;
-        let is_covered = filling.seen.iter().all(|(origin, here)| {
-            let is_announced = origin == own || filling.announcers.contains(&NodeId(origin.0));
-            let (there, elsewhere) = (page.seen.of(origin), filling.elsewhere.as_ref());
-            there.covers(here)
-                || (is_announced && elsewhere.is_some_and(|it| there.covers(it.of(origin))))
-        });
-        if !is_covered && filling.remaining.is_empty() {
+        let is_helper = filling.remaining.is_empty();
+        if is_helper && !filling.terms.are_met_by(&page.seen, cx.network.topology.own()) {
             // The writes may be on their way to the helper.
-            if filling.may_revert {
+            if filling.terms.may_revert {
                 let since = *self.withheld_since.get_or_insert(cx.now);
                 cx.watched.serving.lacks_rebuild_source |=
                     cx.now.nanos_since(since) >= WITHHELD_NANOS;
@@ -349,9 +287,15 @@ impl Rebuild {
         }
         filling.session.merging = true;
         let (range, place) = (filling.range, filling.session.place.clone());
-        let late = filling.late;
+        let late = filling.terms.late;
         cx.spawn_as(TaskOwner::Peer, "rebuild", async move {
-            Done::Rebuilt { id, page: page.rebuild(range, place, late).await }
+            let merged = async {
+                if !is_helper {
+                    page.hide_until_rebuilt(range).await?;
+                }
+                page.rebuild(range, place, late).await
+            };
+            Done::Rebuilt { id, page: merged.await }
         });
     }
 
@@ -365,6 +309,13 @@ impl Rebuild {
         let Some(filling) = self.filling.as_mut().filter(|it| it.session.awaits(id, from)) else {
             return;
         };
+        if damaged_until.is_some()
+            && has_linearizable_keys(cx, filling.session.partition)
+            && self.incident.also_damaged.insert(from.node)
+        {
+            // That changes the terms.
+            return self.end(cx, false);
+        }
         match damaged_until.filter(|_| !filling.remaining.is_empty()) {
             None => return self.give_up_replica(cx),
             Some(last) if last < filling.range.last => {
@@ -388,7 +339,10 @@ impl Rebuild {
             return;
         };
         let page = match page {
-            Ok(page) if page.is_spoiled => return self.end(cx, false),
+            Ok(page) if page.is_spoiled => {
+                self.incident.has_repair_failed = true;
+                return self.end(cx, false);
+            }
             Ok(page) => page,
             Err(error) => {
                 tracing::warn!(%error, "cannot merge a rebuild page");
@@ -464,41 +418,4 @@ impl Rebuild {
     pub(crate) fn forget(&mut self) {
         (self.filling, self.clearing) = (None, None);
     }
-}
-
-/// The other replicas whose announcements show what exists elsewhere. A damaged replica, including this one, cannot pass on
-/// what only it has, so waiting for that could last for ever.
-fn announcers<D: Disk, R: Runtime>(cx: &Context<D, R>, partition: PartitionId) -> Vec<NodeId> {
-    let topology = &cx.network.topology;
-    let token = partition.range(topology.partition_bits()).first;
-    let counts = |node: &NodeId| {
-        *node != topology.own() && !is_replaced(&cx.schema, *node) && !is_damaged(cx, *node, token)
-    };
-    topology.holders(partition).into_iter().filter(counts).collect()
-}
-
-/// A repair requires a majority without this replica. An incomplete one may in turn wait for writes that only this one has.
-fn late_register<D: Disk, R: Runtime>(
-    cx: &Context<D, R>,
-    tracking: &Tracking,
-    partition: PartitionId,
-    token: Token,
-) -> LateRegister {
-    let (topology, is_accepted) = (&cx.network.topology, cx.services.is_loss_accepted());
-    let will_vote = |node: &&NodeId| {
-        **node != topology.own()
-            && !is_replaced(&cx.schema, **node)
-            && tracking.has_kept(**node, partition) != Some(false)
-            && !(is_accepted && cx.reported_faults(**node, token).contains(Fault::Incomplete))
-    };
-    let replicas = topology.replicas(partition);
-    match replicas.iter().filter(will_vote).count() >= majority(replicas.len()) {
-        true => LateRegister::Repair,
-        false => LateRegister::Merge,
-    }
-}
-
-/// Whether the node is connected, and reports damage anywhere in the shard of this token.
-fn is_damaged<D: Disk, R: Runtime>(cx: &Context<D, R>, node: NodeId, token: Token) -> bool {
-    cx.reported_faults(node, token).contains(Fault::Damaged) && cx.network.peers.is_linked(node)
 }

@@ -181,7 +181,7 @@ impl Keys {
     ) -> Served {
         let KeyRequest { ballot, token, namespace, key, .. } = *request;
         let is_settled = ballot == Timestamp::ZERO
-            || !cx.store.is_settling(token)
+            || !cx.store.is_settling_in(token, namespace)
             || !cx.services.obeys(SafetyRule::AwaitLogged);
         query.has_nothing_new &= is_settled;
         // No memtable contains the key, so a crash takes back none of its records.

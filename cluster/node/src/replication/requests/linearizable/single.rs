@@ -128,7 +128,8 @@ fn may_be_renewed<D: Disk, R: Runtime>(keys: &Keys, cx: &Context<D, R>, get: &Ge
     let is_expired =
         |found: Option<RecordRef<'_>>| found.is_some_and(|it| Head::of(&it).is_expired(cx.wall));
     (keys.has_proposals(get.token)
-        || (cx.store.visible() < cx.store.appended() && cx.store.is_settling(get.token)))
+        || (cx.store.visible() < cx.store.appended()
+            && cx.store.is_settling_in(get.token, get.namespace)))
         && !matches!(
             cx.store.probe(get.token, get.namespace, get.key, is_expired),
             Probe::Done(false)
@@ -163,7 +164,7 @@ fn append<'r, 's, D: Disk, R: Runtime>(
     let ClientWrite { token, namespace, key, .. } = *write;
     let expect = match write.options.condition {
         Condition::Always => Expect::Always,
-        _ if cx.store.is_settling(token) => return Some(target),
+        _ if cx.store.is_settling_in(token, namespace) => return Some(target),
         Condition::IfAbsent => Expect::Absent,
         Condition::IfVersion(version) => Expect::Version((version.timestamp, version.dot)),
     };

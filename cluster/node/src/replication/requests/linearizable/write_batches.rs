@@ -371,7 +371,7 @@ impl Keys {
         }
         let (write, index) = (begun.write?, self.write_batches.find_open(cx, token, namespace)?);
         let read = |it: Option<RecordRef<'_>>| self.contents.read(Timestamp::ZERO, it.as_ref());
-        if cx.store.is_settling(token) {
+        if cx.store.is_settling_in(token, namespace) {
             return None;
         }
         let pending = match cx.store.probe(token, namespace, key, read) {

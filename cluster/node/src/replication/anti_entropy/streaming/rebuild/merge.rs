@@ -37,6 +37,20 @@ fn key_of(record: &RecordRef<'_>) -> Key {
 }
 
 impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
+    /// Precedes the merge of a damaged replica's page. A read trusts a record that is newer than the damage, but such a
+    /// state may lack siblings, and such a register may not be chosen.
+    pub(super) async fn hide_until_rebuilt(&self, range: TokenRange) -> Result<(), Error> {
+        let is_lww = |record: &RecordRef<'_>| {
+            let mode = self.schema.get(record.namespace).map(|it| it.mode);
+            record.kind != Kind::Siblings && mode == Some(Mode::Lww)
+        };
+        let records = self.records().filter(|it| range.contains(it.token) && !is_lww(it));
+        match records.map(|it| it.timestamp).max() {
+            Some(newest) => self.shard.extend_unknown(range, newest).await,
+            None => Ok(()),
+        }
+    }
+
     /// Merges what this replica lacks of the range, and deletes what the helper has deleted. The page begins at `place`.
     pub(super) async fn rebuild(
         self,
@@ -56,16 +70,20 @@ impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
         let mut merge = async |record: &RecordRef<'_>, mode| match mode {
             // If a register cannot be repaired, the whole rebuild is tried again.
             _ if tries == REGISTER_TRIES_MAX => Ok(MergedIn::Duplicate),
-            Mode::Siblings => shard.merge_state_again(record).await,
+            Mode::Siblings => shard.restore_state(record, &self.seen).await,
             Mode::Lww => shard.merge_again(record, self.runtime.wall()).map(MergedIn::Applied),
             Mode::Linearizable => {
                 let found = shard.get_readable(record.token, record.namespace, record.key).await?;
-                let merged = match self.merge_register(record, found)? {
-                    None if late == LateRegister::Merge => Some(MergedIn::Applied(
-                        self.late.merge_despite_promises(shard, record, self.runtime.wall())?,
-                    )),
-                    merged => merged,
-                };
+                let is_newer =
+                    found.as_ref().is_none_or(|it| it.as_ref().version() < record.version());
+                if late == LateRegister::Merge && is_newer {
+                    let wall = self.runtime.wall();
+                    return self
+                        .late
+                        .merge_despite_promises(shard, record, wall)
+                        .map(MergedIn::Applied);
+                }
+                let merged = self.merge_register(record, found)?;
                 tries = if merged.is_some() { 0 } else { tries + 1 };
                 merged.ok_or(Error::Busy { what: "a linearizable key is being repaired" })
             }

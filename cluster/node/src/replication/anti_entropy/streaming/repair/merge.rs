@@ -77,7 +77,7 @@ impl<D: Disk, R: Runtime> MergeAgain<D, R> {
             if !is_current() {
                 return Ok(MergedIn::Duplicate);
             }
-            return shard.merge_state_again(record).await;
+            return shard.restore_state(record, seen).await;
         }
         let found = shard.get(record.token, record.namespace, record.key).await;
         let found = match found {

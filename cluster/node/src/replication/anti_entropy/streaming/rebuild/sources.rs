@@ -1,0 +1,204 @@
+//! Decides what a rebuild requires of the other replicas, some of which may have lost data too.
+//!
+//! Invariant: if the lost replicas and this one are a majority, a linearizable key reverts only after an operator has
+//! accepted that. A rebuild waits for a repair only if a majority can vote without this replica.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::Tracking;
+use annulus_cluster::member::majority;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::seen::SeenSet;
+use annulus_engine::model::{PartitionId, Timestamp, Token, TokenRange};
+use annulus_engine::runtime::Runtime;
+
+use super::merge::LateRegister;
+use crate::commands::loss::linearizable_groups;
+use crate::context::Context;
+use crate::context::view::View;
+use crate::health::{Fault, is_replaced};
+use crate::replication::anti_entropy::streaming::catch_up::SYNC_FAILED_LEVEL;
+
+/// What a shard has learnt since it was last undamaged.
+#[derive(Debug, Default)]
+pub(super) struct Incident {
+    /// The ranges that were unreadable when the shard opened.
+    pub(super) forgotten: Vec<TokenRange>,
+    /// The clock when a range was last added.
+    pub(super) found_at: Timestamp,
+    /// How many losses an operator had accepted before. They do not cover this damage.
+    pub(super) earlier_acceptances: u64,
+    /// The replicas that could not read a part of a range with linearizable keys either.
+    pub(super) also_damaged: BTreeSet<NodeId>,
+    pub(super) has_repair_failed: bool,
+}
+
+/// What another replica can contribute to a rebuild.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Standing {
+    Intact,
+    /// It has lost nothing, but may not vote before it has caught up with this replica.
+    Waiting,
+    /// Its new data directory has not caught up.
+    Successor,
+    /// It cannot read the same keys.
+    Damaged,
+    /// It was force-removed.
+    Removed,
+}
+
+/// The conditions of one attempt.
+#[derive(Debug)]
+pub(super) struct Terms {
+    /// The writes that the helper must have seen.
+    seen: Rc<SeenSet>,
+    /// `seen` may lack writes that this replica has shared only with a damaged one.
+    is_seen_partial: bool,
+    /// If known, it replaces `seen` for the sequences of this node and of `announcers`. Others learn of skipped or
+    /// forgotten sequences only from this replica's pages, which it cannot read.
+    elsewhere: Option<Rc<SeenSet>>,
+    announcers: Vec<NodeId>,
+    /// Whether an operator must accept a helper that lacks writes.
+    pub(super) may_revert: bool,
+    pub(super) late: LateRegister,
+}
+
+impl Incident {
+    /// The terms for a range of a partition. `None` until the other replicas have announced what they have.
+    pub(super) fn terms<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        tracking: &Tracking,
+        range: TokenRange,
+        helper: NodeId,
+    ) -> Option<Terms> {
+        let (topology, partition) =
+            (&cx.network.topology, range.first.partition(cx.map.partition_bits()));
+        let standing = |node| self.standing(cx, tracking, node, range.first);
+        let replicas = topology.replicas(partition);
+        let others = || replicas.iter().copied().filter(|it| *it != topology.own());
+        let count = |wanted| others().filter(|it| standing(*it) == wanted).count();
+        let has_removed = count(Standing::Removed) > 0;
+        let lost = count(Standing::Successor) + count(Standing::Damaged);
+        let may_revert = (has_removed || (lost > 0 && lost + 1 >= majority(replicas.len())))
+            && !self.is_accepted(cx)
+            && has_linearizable_keys(cx, partition);
+        let will_vote = |node: &NodeId| {
+            standing(*node) == Standing::Intact
+                && tracking.has_kept(*node, partition) != Some(false)
+                && !(self.is_accepted(cx)
+                    && cx.reported_faults(*node, range.first).contains(Fault::Incomplete))
+        };
+        let late = match others().filter(will_vote).count() >= majority(replicas.len()) {
+            true => LateRegister::Repair,
+            false => LateRegister::Merge,
+        };
+
+        let mut announcers = announcers(cx, partition);
+        let elsewhere = tracking.seen_by(&announcers, partition, self.found_at).map(Rc::new);
+        // Before that version, a damaged replica that has their writes would not be read.
+        announcers.retain(|_| cx.schema.level() >= SYNC_FAILED_LEVEL);
+        // No helper will ever have the writes that this replica shared only with a force-removed one.
+        let is_seen_partial =
+            self.forgotten.iter().any(|it| it.overlaps(&range)) || (has_removed && !may_revert);
+        // A waiting replica may have voted after all, so the helper must have its records.
+        let has_waiting = count(Standing::Waiting) > 0;
+        let seen = match is_seen_partial {
+            true if !may_revert => elsewhere.clone()?,
+            false if !has_waiting => cx.store.seen(partition),
+            _ => {
+                let mut all = SeenSet::clone(elsewhere.as_ref()?);
+                all.union(&cx.store.seen(partition));
+                Rc::new(all)
+            }
+        };
+        // A successor is expected to lack writes.
+        let has_better_helper = standing(helper) == Standing::Successor
+            && count(Standing::Intact) + count(Standing::Waiting) > 0;
+        Some(Terms {
+            seen,
+            is_seen_partial,
+            elsewhere: elsewhere.filter(|_| !may_revert),
+            announcers,
+            may_revert: may_revert && !has_better_helper,
+            late,
+        })
+    }
+
+    fn is_accepted<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> bool {
+        cx.services.accepted_losses() > self.earlier_acceptances
+    }
+
+    fn standing<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        tracking: &Tracking,
+        node: NodeId,
+        token: Token,
+    ) -> Standing {
+        let partition = token.partition(cx.map.partition_bits());
+        if is_replaced(&cx.schema, node) {
+            Standing::Removed
+        } else if tracking.has_lost(node, partition, &View { shard: &cx.store, wall: cx.wall }) {
+            Standing::Successor
+        } else if self.also_damaged.contains(&node) && is_damaged(cx, node, token) {
+            Standing::Damaged
+        // The promise zero shows only that some partition of its shard is incomplete.
+        } else if self.has_repair_failed
+            && cx.network.peers.is_linked(node)
+            && tracking.promise_of(node, partition) == Some(Timestamp::ZERO)
+        {
+            Standing::Waiting
+        } else {
+            Standing::Intact
+        }
+    }
+}
+
+impl Terms {
+    /// Whether a helper that has seen `there` can show what is missing on the node `own`.
+    pub(super) fn are_met_by(&self, there: &SeenSet, own: NodeId) -> bool {
+        self.seen.iter().all(|(origin, here)| {
+            let (node, there) = (NodeId(origin.0), there.of(origin));
+            there.covers(here)
+                || ((node == own || self.announcers.contains(&node))
+                    && self.elsewhere.as_ref().is_some_and(|it| there.covers(it.of(origin))))
+        })
+    }
+
+    /// Requires the helper to have all lost writes, because a damaged replica cannot be read. Returns false if they are
+    /// not known.
+    pub(super) fn require_all_writes(&mut self) -> bool {
+        self.elsewhere = None;
+        !self.is_seen_partial
+    }
+}
+
+/// Whether the node is connected, and reports damage anywhere in the shard of this token.
+pub(super) fn is_damaged<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    node: NodeId,
+    token: Token,
+) -> bool {
+    cx.reported_faults(node, token).contains(Fault::Damaged) && cx.network.peers.is_linked(node)
+}
+
+pub(super) fn has_linearizable_keys<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    partition: PartitionId,
+) -> bool {
+    linearizable_groups(&cx.schema).contains(&partition.placement_group(cx.map.partition_bits()))
+}
+
+/// The other replicas whose announcements show what exists elsewhere. A damaged replica, including this one, cannot pass on
+/// what only it has, so waiting for that could last for ever.
+fn announcers<D: Disk, R: Runtime>(cx: &Context<D, R>, partition: PartitionId) -> Vec<NodeId> {
+    let topology = &cx.network.topology;
+    let token = partition.range(topology.partition_bits()).first;
+    let counts = |node: &NodeId| {
+        *node != topology.own() && !is_replaced(&cx.schema, *node) && !is_damaged(cx, *node, token)
+    };
+    topology.holders(partition).into_iter().filter(counts).collect()
+}

@@ -443,3 +443,39 @@ fn rebuild_ends_beside_a_replica_that_has_never_voted() {
     }
     assert!(staged > 0);
 }
+
+/// The rebuild can still read the block, from the cache or because the error was transient. Once its range is complete, later
+/// errors of the block are ignored.
+#[test]
+fn records_survive_a_damaged_block_that_was_readable_during_its_rebuild() {
+    for (namespace, has_cache) in
+        [LWW, SIBLINGS, REGISTERS].into_iter().flat_map(|it| [(it, false), (it, true)])
+    {
+        let options = ClusterOptions { has_cache, ..options(1, 3, namespace) };
+        let mut cluster = start(&options);
+        write(&mut cluster, 0, 0..8, put(namespace));
+        let table = flush(&mut cluster);
+        let get_all = |cluster: &mut SimCluster| {
+            let get = |key| PlannedCall { key, verb: Verb::Get, ..put(namespace) };
+            cluster.begin_calls(0, (0..8).map(get).collect());
+            violations(cluster)
+        };
+        (0..3).for_each(|_| assert!(get_all(&mut cluster).is_empty()));
+        cluster.disk(0, 0).flip_bit(&table, 400);
+        cluster.start_repair(0, true);
+        wait(&mut cluster, "the damage is found", |it| is_damaged(it, 0));
+        if !has_cache {
+            cluster.disk(0, 0).flip_bit(&table, 400);
+        }
+        wait(&mut cluster, "the block is rebuilt", is_rebuilt);
+        if !has_cache {
+            cluster.disk(0, 0).flip_bit(&table, 400);
+        }
+        cluster.kill(0);
+        cluster.start(0);
+        cluster.drive(10 * SECOND);
+        let found = get_all(&mut cluster);
+        assert!(found.is_empty(), "{namespace:?}, cache {has_cache}: {found:#?}");
+        check(&mut cluster, options);
+    }
+}

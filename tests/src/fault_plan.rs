@@ -68,6 +68,8 @@ pub enum ScenarioEvent {
     Lull(u64),
     /// The rule applies to a shard's disk.
     Disk(u32, u32, Rule),
+    /// A bit of one of the node's tables changes for good, and the node begins a scrub. The number selects the bit.
+    DamageTable(u32, u64),
     /// The faults of a shard's disk end.
     HealDisk(u32, u32),
     /// Each disk of the node gets this size in bytes.
@@ -271,6 +273,7 @@ impl ScenarioEvent {
             ScenarioEvent::Disk(node, shard, rule) => {
                 cluster.inject_disk_fault(*node, *shard, rule.clone())
             }
+            ScenarioEvent::DamageTable(node, choice) => cluster.damage_table(*node, *choice),
             ScenarioEvent::HealDisk(node, shard) => cluster.heal_disk(*node, *shard),
             ScenarioEvent::SetCapacity(node, bytes) => (0..cluster.shard_count(*node))
                 .for_each(|shard| cluster.disk(*node, shard).set_capacity(*bytes)),

@@ -173,7 +173,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 false => self.state_of(current.as_ref(), &VersionVector::new())?,
             };
             let merged = ours.merge(&theirs);
-            let is_same = merged.siblings() == ours.siblings();
+            let is_same = merged.siblings() == ours.siblings() && !self.is_in_damaged_block(token);
             if is_same || (current.is_none() && merged.siblings().is_empty()) {
                 return Ok(MergedIn::Duplicate);
             }

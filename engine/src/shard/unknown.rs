@@ -52,6 +52,23 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             || set.layout().lost.iter().any(|lost| lost.range.contains(token))
     }
 
+    /// Whether a damaged block may contain this token. Such a block may still be read, from the cache or because the error
+    /// was transient. A rebuild must store its records again all the same, because the block then becomes void.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_in_damaged_block(&self, token: Token) -> bool {
+        self.state.damaged.borrow().iter().any(|damaged| damaged.left.contains(token))
+    }
+
+    /// The table and the offset of each damaged block in the range.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn damaged_blocks(&self, range: TokenRange) -> Vec<(TableId, u64)> {
+        let damaged = self.state.damaged.borrow();
+        let within = damaged.iter().filter(|it| it.left.iter().any(|left| left.overlaps(&range)));
+        within.map(|it| (it.table, it.offset)).collect()
+    }
+
     /// Declares the range complete: every missing record in it has been merged in again
     /// ([`Shard::merge_in`] accepts them although their dots are seen). Waits until they are
     /// durable.
@@ -60,9 +77,10 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Log and I/O errors. State: the range is still unknown.
     pub async fn clear_unknown(&self, range: TokenRange) -> Result<()> {
         let state = &*self.state;
+        // The caller has not replaced the blocks that are found from now on.
+        let mut damaged = state.damaged.borrow().clone();
         let appended: Lsn = state.log.appended();
         state.log.wait_durable(appended).await?;
-        let mut damaged = state.damaged.borrow().clone();
         damaged.iter_mut().for_each(|damaged| damaged.left.subtract(&range));
         let done = |damaged: &&Damaged| damaged.left.is_empty();
         let voided: Vec<_> =
@@ -77,12 +95,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             TableSetEdit { facts: metadata, ..TableSetEdit::default() }
         };
         state.tables.commit(Vec::new(), edit).await?;
-        // More damaged blocks may have been found meanwhile.
-        for damaged in &mut *state.damaged.borrow_mut() {
-            if voided.contains(&(damaged.table, damaged.offset)) {
-                damaged.left.subtract(&TokenRange::FULL);
-            } else {
-                damaged.left.subtract(&range);
+        for known in &mut *state.damaged.borrow_mut() {
+            if damaged.iter().any(|it| (it.table, it.offset) == (known.table, known.offset)) {
+                known.left.subtract(&range);
             }
         }
         state.damaged.borrow_mut().retain(|damaged| !damaged.left.is_empty());

@@ -7,7 +7,7 @@ use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::model::{ClockState, NodeClock};
 use annulus_engine::runtime::{Class, Runtime as _};
 use annulus_engine::sim::SimDiskOptions;
-use annulus_engine::sim::{Fault, Rule};
+use annulus_engine::sim::{Fault, Rng, Rule};
 
 use std::sync::Arc;
 
@@ -221,6 +221,23 @@ impl SimCluster {
         for node in 0..self.node_count() {
             (0..self.shard_count(node)).for_each(|shard| self.flush(node, shard));
         }
+    }
+
+    /// Flips a bit in a table of a running node, and begins a scrub, which may find it.
+    pub(crate) fn damage_table(&mut self, node: u32, choice: u64) {
+        let mut rng = Rng::new(choice);
+        let shard = u32::try_from(rng.below(self.shard_count(node).into())).expect("a few");
+        let disk = self.disk(node, shard);
+        let mut tables = disk.files();
+        tables.retain(|(path, size)| *size > 0 && path.extension().is_some_and(|it| it == "sst"));
+        if tables.is_empty() || !self.is_up(node) {
+            return;
+        }
+        let (path, size) = &tables[rng.index(tables.len())];
+        // Small tables consist mostly of padding.
+        let bytes = (*size).min([200, 2_000, u64::MAX][rng.index(3)]);
+        disk.flip_bit(path, rng.below(bytes * 8));
+        self.start_repair(node, true);
     }
 
     /// Keys that the running shards have confirmed without reading them.

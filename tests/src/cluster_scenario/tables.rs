@@ -54,7 +54,7 @@ impl ClusterScenario {
         scenario
     }
 
-    /// Draws flushes and compactions, and reads of one node that return damaged blocks.
+    /// Draws flushes and compactions, and transient and lasting damage in the tables of one node.
     pub(super) fn draw_table_events(&self, rng: &mut Rng) -> Vec<(u64, ScenarioEvent)> {
         let mut plan = Vec::new();
         if self.flushes == 0 {
@@ -76,6 +76,10 @@ impl ClusterScenario {
         {
             let rule = Rule::nth(Op::Read, rng.between(1, 10), Fault::FlipBit).on(".sst").times(4);
             plan.push((rng.below(self.nanos), ScenarioEvent::Disk(0, 0, rule)));
+            for _ in 0..rng.below(4) {
+                let choice = rng.below(u64::MAX);
+                plan.push((rng.below(self.nanos), ScenarioEvent::DamageTable(0, choice)));
+            }
         }
         plan
     }

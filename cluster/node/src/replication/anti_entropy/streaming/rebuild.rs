@@ -30,6 +30,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{Instant, PartitionId, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
+use annulus_engine::sstable::TableId;
 
 use self::sources::{Incident, Terms, has_linearizable_keys, is_damaged};
 use crate::context::answer::PeerRequest;
@@ -51,6 +52,8 @@ struct Filling {
     /// The replicas to read after the session's: the helper, and on top of it the damaged ones.
     remaining: Vec<PeerShard>,
     terms: Terms,
+    /// The damaged blocks in `range` when the attempt began.
+    blocks: Vec<(TableId, u64)>,
     /// A purge floor to be applied after the rebuild.
     floor: Option<Floor>,
 }
@@ -73,8 +76,6 @@ pub(crate) struct Rebuild {
     next_check: Instant,
     /// Counts attempts that have not succeeded, so that ranges and helpers alternate.
     attempts: usize,
-    /// The unreadable ranges at the last check; `None` before the first.
-    known: Option<Vec<TokenRange>>,
     incident: Incident,
     /// Since when each helper has lacked writes whose loss an operator must accept.
     withheld_since: Option<Instant>,
@@ -87,7 +88,6 @@ impl Rebuild {
             clearing: None,
             next_check: now,
             attempts: 0,
-            known: None,
             incident: Incident::default(),
             withheld_since: None,
         }
@@ -124,20 +124,8 @@ impl Rebuild {
         }
         self.next_check = now.after_nanos(DAMAGE_CHECK_NANOS);
         let unknown = cx.store.unknown_ranges();
-        match self.known.replace(unknown.clone()) {
-            None => self.incident.forgotten.clone_from(&unknown),
-            Some(known) => {
-                let is_known = |new: &TokenRange| {
-                    known.iter().any(|it| it.contains(new.first) && it.contains(new.last))
-                };
-                if !unknown.iter().all(is_known) {
-                    self.incident.found_at = cx.store.clock_last();
-                }
-            }
-        }
+        self.incident.update(cx, &unknown);
         if unknown.is_empty() {
-            let earlier_acceptances = cx.services.accepted_losses();
-            self.incident = Incident { earlier_acceptances, ..Incident::default() };
             (self.withheld_since, cx.watched.serving.lacks_rebuild_source) = (None, false);
         } else {
             self.begin(cx, tracking, &unknown);
@@ -203,8 +191,9 @@ impl Rebuild {
         );
         let source = remaining.pop().expect("it contains the helper");
         let session = Session::new(partition, range.first, source, cx.now);
+        let blocks = cx.store.damaged_blocks(range);
         assert!(self.filling.is_none(), "one rebuild runs at a time");
-        self.filling = Some(Filling { session, range, remaining, terms, floor: None });
+        self.filling = Some(Filling { session, range, remaining, terms, blocks, floor: None });
         self.request_page(cx);
     }
 
@@ -311,7 +300,7 @@ impl Rebuild {
         };
         if damaged_until.is_some()
             && has_linearizable_keys(cx, filling.session.partition)
-            && self.incident.also_damaged.insert(from.node)
+            && self.incident.also_damaged.insert((from.node, filling.range.first))
         {
             // That changes the terms.
             return self.end(cx, false);
@@ -354,10 +343,15 @@ impl Rebuild {
             return self.request_page(cx);
         }
         filling.session.merging = true;
-        let (shard, range) = (cx.store.clone(), filling.range);
-        cx.spawn(
-            async move { Done::RebuildCleared { id, cleared: shard.clear_unknown(range).await } },
-        );
+        let (shard, range, blocks) = (cx.store.clone(), filling.range, filling.blocks.clone());
+        cx.spawn(async move {
+            // The pages may have relied on a block that was found damaged afterwards.
+            let cleared = match shard.damaged_blocks(range).iter().all(|it| blocks.contains(it)) {
+                true => shard.clear_unknown(range).await,
+                false => Err(Error::Busy { what: "more damage was found during the rebuild" }),
+            };
+            Done::RebuildCleared { id, cleared }
+        });
     }
 
     /// The range has been marked as complete.

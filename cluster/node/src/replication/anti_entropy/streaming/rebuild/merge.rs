@@ -1,6 +1,7 @@
 //! Applies a page of a rebuild.
 //!
-//! Invariant: a record is deleted here only if the page's sender has seen it, and no longer has it.
+//! Invariant: a record is deleted here only if the page's sender has seen it, and no longer has it. A record that
+//! may have been read from a damaged block is stored again.
 
 use std::collections::BTreeMap;
 
@@ -59,12 +60,13 @@ impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
         late: LateRegister,
     ) -> Result<MergedPage, Error> {
         let (mut ours, shard) = (self.ours(range, &place).await?, &self.shard);
+        let mut kept = Vec::new();
         let is_wanted = |record: &RecordRef<'_>| {
-            let own = ours.remove(&key_of(record));
             let mode = self.schema.get(record.namespace).map(|it| it.mode);
-            record.kind == Kind::Siblings
-                || mode == Some(Mode::Siblings)
-                || own.is_none_or(|own| own.as_ref().version() < record.version())
+            let is_state = record.kind == Kind::Siblings || mode == Some(Mode::Siblings);
+            let own = ours.remove(&key_of(record));
+            let own = own.filter(|own| !is_state && own.as_ref().version() >= record.version());
+            own.map(|own| kept.push(own)).is_none()
         };
         let mut tries = 0;
         let mut merge = async |record: &RecordRef<'_>, mode| match mode {
@@ -74,16 +76,14 @@ impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
             Mode::Lww => shard.merge_again(record, self.runtime.wall()).map(MergedIn::Applied),
             Mode::Linearizable => {
                 let found = shard.get_readable(record.token, record.namespace, record.key).await?;
-                let is_newer =
-                    found.as_ref().is_none_or(|it| it.as_ref().version() < record.version());
-                if late == LateRegister::Merge && is_newer {
-                    let wall = self.runtime.wall();
-                    return self
-                        .late
-                        .merge_despite_promises(shard, record, wall)
-                        .map(MergedIn::Applied);
-                }
-                let merged = self.merge_register(record, found)?;
+                let merged = match (found, late) {
+                    // The scan could not read it.
+                    (Some(own), _) if own.as_ref().version() >= record.version() => Some(
+                        MergedIn::Applied(shard.merge_again(&own.as_ref(), self.runtime.wall())?),
+                    ),
+                    (found, LateRegister::Repair) => self.merge_register(record, found)?,
+                    (_, LateRegister::Merge) => Some(self.merge_lost_register(record).await?),
+                };
                 tries = if merged.is_some() { 0 } else { tries + 1 };
                 merged.ok_or(Error::Busy { what: "a linearizable key is being repaired" })
             }
@@ -91,17 +91,45 @@ impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
         let theirs = self.records().filter(|it| range.contains(it.token)).filter(is_wanted);
         let mut merged = self.apply(theirs, &mut merge).await?;
         // The helper does not have the remaining keys.
-        let deletes: Vec<Record> =
-            ours.values().filter_map(|it| self.without_obsolete(it)).collect();
+        let mut deletes = Vec::new();
+        for own in ours.into_values() {
+            match self.without_obsolete(&own) {
+                Some(delete) => deletes.push(delete),
+                None => kept.push(own),
+            }
+        }
         let delete = async |record: &RecordRef<'_>, mode| {
             // A tombstone has the version of the value that it replaces, so a register would ignore it.
             merge(record, if record.kind == Kind::Siblings { mode } else { Mode::Lww }).await
         };
         merged += self.apply(deletes.iter().map(Record::as_ref), delete).await?;
+        let at_risk =
+            kept.iter().map(Record::as_ref).filter(|it| shard.is_in_damaged_block(it.token));
+        let store_again = async |record: &RecordRef<'_>, mode| {
+            merge(record, if mode == Mode::Siblings { mode } else { Mode::Lww }).await
+        };
+        self.apply(at_risk, store_again).await?;
         let next = self.next.filter(|(token, namespace, key)| {
             first_token_after(*token, Some((*namespace, key))) <= range.last
         });
         Ok(MergedPage { merged, is_spoiled: tries == REGISTER_TRIES_MAX, ingest: None, next })
+    }
+
+    /// Merges a record without a repair, unless nothing of the key was lost. The own record is then stored again, and
+    /// catch-up fetches the later one.
+    async fn merge_lost_register(&self, record: &RecordRef<'_>) -> Result<MergedIn, Error> {
+        match self.shard.get(record.token, record.namespace, record.key).await {
+            Err(Error::Corrupt { .. }) => {}
+            Ok(Some(own)) => {
+                return self
+                    .shard
+                    .merge_again(&own.as_ref(), self.runtime.wall())
+                    .map(MergedIn::Applied);
+            }
+            read => return read.map(|_| MergedIn::Duplicate),
+        }
+        let wall = self.runtime.wall();
+        self.late.merge_despite_promises(&self.shard, record, wall).map(MergedIn::Applied)
     }
 
     /// The readable records here of the keys that the page covers.

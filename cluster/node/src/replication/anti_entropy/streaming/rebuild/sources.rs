@@ -11,7 +11,7 @@ use annulus_cluster::anti_entropy::Tracking;
 use annulus_cluster::member::majority;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::seen::SeenSet;
-use annulus_engine::model::{PartitionId, Timestamp, Token, TokenRange};
+use annulus_engine::model::{OriginId, PartitionId, Timestamp, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
 
 use super::merge::LateRegister;
@@ -21,17 +21,20 @@ use crate::context::view::View;
 use crate::health::{Fault, is_replaced};
 use crate::replication::anti_entropy::streaming::catch_up::SYNC_FAILED_LEVEL;
 
-/// What a shard has learnt since it was last undamaged.
+/// What a shard has learnt about its damage.
 #[derive(Debug, Default)]
 pub(super) struct Incident {
-    /// The ranges that were unreadable when the shard opened.
-    pub(super) forgotten: Vec<TokenRange>,
+    /// The unreadable ranges at the last check; `None` before the first.
+    known: Option<Vec<TokenRange>>,
+    /// Those that were unreadable when the shard opened.
+    forgotten: Vec<TokenRange>,
     /// The clock when a range was last added.
-    pub(super) found_at: Timestamp,
-    /// How many losses an operator had accepted before. They do not cover this damage.
-    pub(super) earlier_acceptances: u64,
-    /// The replicas that could not read a part of a range with linearizable keys either.
-    pub(super) also_damaged: BTreeSet<NodeId>,
+    found_at: Timestamp,
+    /// How often an operator has accepted a loss, and the ranges that were unreadable the last time.
+    acceptances: u64,
+    accepted: Vec<TokenRange>,
+    /// The replicas that could not read a range with linearizable keys either, each with its first token.
+    pub(super) also_damaged: BTreeSet<(NodeId, Token)>,
     pub(super) has_repair_failed: bool,
 }
 
@@ -39,7 +42,7 @@ pub(super) struct Incident {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
     Intact,
-    /// It has lost nothing, but may not vote before it has caught up with this replica.
+    /// It has never voted, and its first catch-up may wait for this replica.
     Waiting,
     /// Its new data directory has not caught up.
     Successor,
@@ -66,6 +69,25 @@ pub(super) struct Terms {
 }
 
 impl Incident {
+    /// Takes the result of a check: the ranges that are unreadable now.
+    pub(super) fn update<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        unknown: &[TokenRange],
+    ) {
+        let acceptances = cx.services.accepted_losses();
+        match &self.known {
+            _ if unknown.is_empty() => *self = Incident::default(),
+            None => self.forgotten = unknown.to_vec(),
+            Some(known) if unknown.iter().all(|it| is_within(*it, known)) => {}
+            Some(_) => self.found_at = cx.store.clock_last(),
+        }
+        if acceptances > self.acceptances {
+            (self.acceptances, self.accepted) = (acceptances, unknown.to_vec());
+        }
+        self.known = Some(unknown.to_vec());
+    }
+
     /// The terms for a range of a partition. `None` until the other replicas have announced what they have.
     pub(super) fn terms<D: Disk, R: Runtime>(
         &self,
@@ -81,14 +103,23 @@ impl Incident {
         let others = || replicas.iter().copied().filter(|it| *it != topology.own());
         let count = |wanted| others().filter(|it| standing(*it) == wanted).count();
         let has_removed = count(Standing::Removed) > 0;
-        let lost = count(Standing::Successor) + count(Standing::Damaged);
+        // Before that version, a replica cannot report which keys are damaged.
+        let is_damaged_too = |node: &NodeId| match standing(*node) {
+            Standing::Intact | Standing::Waiting => {
+                cx.schema.level() < SYNC_FAILED_LEVEL && is_damaged(cx, *node, range.first)
+            }
+            other => other == Standing::Damaged,
+        };
+        let damaged: Vec<NodeId> = others().filter(is_damaged_too).collect();
+        let lost = count(Standing::Successor) + damaged.len();
+        let is_accepted = is_within(range, &self.accepted);
         let may_revert = (has_removed || (lost > 0 && lost + 1 >= majority(replicas.len())))
-            && !self.is_accepted(cx)
+            && !is_accepted
             && has_linearizable_keys(cx, partition);
         let will_vote = |node: &NodeId| {
             standing(*node) == Standing::Intact
                 && tracking.has_kept(*node, partition) != Some(false)
-                && !(self.is_accepted(cx)
+                && !(is_accepted
                     && cx.reported_faults(*node, range.first).contains(Fault::Incomplete))
         };
         let late = match others().filter(will_vote).count() >= majority(replicas.len()) {
@@ -103,17 +134,15 @@ impl Incident {
         // No helper will ever have the writes that this replica shared only with a force-removed one.
         let is_seen_partial =
             self.forgotten.iter().any(|it| it.overlaps(&range)) || (has_removed && !may_revert);
-        // A waiting replica may have voted after all, so the helper must have its records.
-        let has_waiting = count(Standing::Waiting) > 0;
-        let seen = match is_seen_partial {
-            true if !may_revert => elsewhere.clone()?,
-            false if !has_waiting => cx.store.seen(partition),
-            _ => {
-                let mut all = SeenSet::clone(elsewhere.as_ref()?);
-                all.union(&cx.store.seen(partition));
-                Rc::new(all)
-            }
+        let mut seen = match is_seen_partial {
+            true => elsewhere.clone()?,
+            false => cx.store.seen(partition),
         };
+        if may_revert {
+            let all = Rc::make_mut(&mut seen);
+            all.union(&cx.store.seen(partition));
+            all.union(&tracking.seen_by(&damaged, partition, Timestamp::ZERO)?);
+        }
         // A successor is expected to lack writes.
         let has_better_helper = standing(helper) == Standing::Successor
             && count(Standing::Intact) + count(Standing::Waiting) > 0;
@@ -125,10 +154,6 @@ impl Incident {
             may_revert: may_revert && !has_better_helper,
             late,
         })
-    }
-
-    fn is_accepted<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> bool {
-        cx.services.accepted_losses() > self.earlier_acceptances
     }
 
     fn standing<D: Disk, R: Runtime>(
@@ -143,18 +168,25 @@ impl Incident {
             Standing::Removed
         } else if tracking.has_lost(node, partition, &View { shard: &cx.store, wall: cx.wall }) {
             Standing::Successor
-        } else if self.also_damaged.contains(&node) && is_damaged(cx, node, token) {
+        } else if self.also_damaged.contains(&(node, token)) && is_damaged(cx, node, token) {
             Standing::Damaged
-        // The promise zero shows only that some partition of its shard is incomplete.
-        } else if self.has_repair_failed
-            && cx.network.peers.is_linked(node)
-            && tracking.promise_of(node, partition) == Some(Timestamp::ZERO)
-        {
+        } else if self.has_repair_failed && self.is_new(tracking, node, partition) {
             Standing::Waiting
         } else {
             Standing::Intact
         }
     }
+
+    /// Whether the node has announced, since the damage was found, that the gap before its first sequence is open.
+    fn is_new(&self, tracking: &Tracking, node: NodeId, partition: PartitionId) -> bool {
+        let seen = tracking.seen_by(&[node], partition, self.found_at);
+        tracking.promise_of(node, partition) == Some(Timestamp::ZERO)
+            && seen.is_some_and(|it| it.of(OriginId(node.0)).base() == 0)
+    }
+}
+
+fn is_within(range: TokenRange, ranges: &[TokenRange]) -> bool {
+    ranges.iter().any(|it| it.contains(range.first) && it.contains(range.last))
 }
 
 impl Terms {

@@ -25,12 +25,12 @@ use position::Position;
 
 use super::read::Damage;
 use super::{Memory, Shard};
-use crate::Result;
 use crate::disk::Disk;
 use crate::model::causality::supersedes;
 use crate::model::{NamespaceId, RecordRef, Timestamp, Token, TokenRange};
 use crate::runtime::Runtime;
 use crate::sstable::SHORT_BLOCK_MAX;
+use crate::{Error, Result};
 
 /// Number of steps between two yields to other tasks. A step handles one key or one block.
 const STEPS_PER_YIELD: usize = 256;
@@ -184,11 +184,11 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 ) {
                     Step::Passed => {}
                     Step::NeedsBlock(cursor) => {
-                        let loaded =
-                            tables.load(cursor, &state.scan_buffers, damage, read_bytes).await;
-                        loaded.inspect_err(|error| {
-                            self.note_damage(error);
-                        })?;
+                        let loaded = tables.load(cursor, &state.scan_buffers, read_bytes).await;
+                        match loaded.inspect_err(|error| _ = self.note_damage(error)) {
+                            Err(Error::Corrupt { .. }) if damage == Damage::Skip => {}
+                            loaded => loaded?,
+                        }
                     }
                     Step::Stopped(token, key) => break Some(Ok(Some((token, key)))),
                     Step::Ended => break Some(lost.map_or(Ok(None), |(_, error)| Err(error))),

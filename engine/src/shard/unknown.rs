@@ -35,7 +35,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     pub fn unknown_ranges(&self) -> Vec<TokenRange> {
         let set = self.state.tables.current();
         let damaged = self.state.damaged.borrow();
-        let live = damaged.iter().filter(|damaged| set.table(damaged.table).is_some());
+        let live = damaged.iter().filter(|damaged| self.is_live(damaged));
         let blocks = live.flat_map(|damaged| damaged.left.iter());
         blocks.chain(set.layout().lost.iter().map(|lost| lost.range)).collect()
     }
@@ -43,13 +43,15 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Whether a record of this token may be missing.
     #[must_use]
     pub fn is_unknown(&self, token: Token) -> bool {
-        let damaged = self.state.damaged.borrow();
-        let set = self.state.tables.current();
-        if damaged.is_empty() && set.layout().lost.is_empty() {
-            return false;
-        }
-        damaged.iter().any(|damaged| damaged.left.contains(token))
-            || set.layout().lost.iter().any(|lost| lost.range.contains(token))
+        self.is_in_damaged_block(token)
+            || self
+                .state
+                .tables
+                .current()
+                .layout()
+                .lost
+                .iter()
+                .any(|lost| lost.range.contains(token))
     }
 
     /// Whether a damaged block may contain this token. Such a block may still be read, from the cache or because the error
@@ -57,7 +59,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     #[doc(hidden)]
     #[must_use]
     pub fn is_in_damaged_block(&self, token: Token) -> bool {
-        self.state.damaged.borrow().iter().any(|damaged| damaged.left.contains(token))
+        let damaged = self.state.damaged.borrow();
+        damaged.iter().any(|damaged| damaged.left.contains(token) && self.is_live(damaged))
     }
 
     /// The table and the offset of each damaged block in the range.
@@ -65,7 +68,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     #[must_use]
     pub fn damaged_blocks(&self, range: TokenRange) -> Vec<(TableId, u64)> {
         let damaged = self.state.damaged.borrow();
-        let within = damaged.iter().filter(|it| it.left.iter().any(|left| left.overlaps(&range)));
+        let within = damaged
+            .iter()
+            .filter(|it| self.is_live(it) && it.left.iter().any(|left| left.overlaps(&range)));
         within.map(|it| (it.table, it.offset)).collect()
     }
 
@@ -95,6 +100,13 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             TableSetEdit { facts: metadata, ..TableSetEdit::default() }
         };
         state.tables.commit(Vec::new(), edit).await?;
+        // The rebuild has seen neither a cached record of one block, nor its tombstone in another.
+        if self.damaged_blocks(range).len() > 1 {
+            let cache = &mut *state.cache.borrow_mut();
+            let budget = cache.budget();
+            cache.set_budget(0);
+            cache.set_budget(budget);
+        }
         for known in &mut *state.damaged.borrow_mut() {
             if damaged.iter().any(|it| (it.table, it.offset) == (known.table, known.offset)) {
                 known.left.subtract(&range);
@@ -135,6 +147,11 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         state.tables.commit(Vec::new(), edit).await?;
         state.tables_max.set(state.tables_max.get().max(newest));
         Ok(())
+    }
+
+    /// Compaction removes the table if the error was transient.
+    fn is_live(&self, damaged: &Damaged) -> bool {
+        self.state.tables.current().table(damaged.table).is_some()
     }
 
     /// Records a damaged block. Returns whether it is new.

@@ -16,7 +16,6 @@ use super::position::Position;
 use crate::disk::File;
 use crate::merge::{KeyMerge, newest};
 use crate::model::{Instant, NamespaceId, RecordRef, Timestamp, Token, TokenRange};
-use crate::shard::read::Damage;
 use crate::tables::TableSet;
 use crate::{Error, Result};
 
@@ -68,22 +67,21 @@ impl<F: File> TableMerge<F> {
     /// Advances a cursor by at most one block, and returns it to the merge.
     ///
     /// # Errors
-    /// Read errors, except for void blocks and for damage that is to be skipped.
+    /// Read errors, except for void blocks. After a checksum error, the merge can continue behind the block.
     pub(super) async fn load(
         &mut self,
         mut cursor: Box<Cursor<F>>,
         buffers: &RefCell<ScanBuffers>,
-        damage: Damage,
         read_bytes: &mut u64,
     ) -> Result<()> {
-        match cursor.load(&self.start, buffers, read_bytes).await {
-            Ok(()) => {}
-            Err(error) if self.set.layout().is_voided(cursor.table_id(), &error) => {}
-            Err(Error::Corrupt { .. }) if damage == Damage::Skip => {}
+        let loaded = match cursor.load(&self.start, buffers, read_bytes).await {
+            Ok(()) => Ok(()),
+            Err(error) if self.set.layout().is_voided(cursor.table_id(), &error) => Ok(()),
+            Err(error @ Error::Corrupt { .. }) => Err(error),
             Err(error) => return Err(error),
-        }
+        };
         self.enqueue(cursor);
-        Ok(())
+        loaded
     }
 
     /// The newest version of the lowest key. Valid only up to the limit of the last

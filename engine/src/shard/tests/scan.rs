@@ -508,3 +508,17 @@ fn scan_of_a_small_namespace_skips_other_records_in_memory() {
         }));
     assert_eq!((scanned.ok(), visited), (Some(None), vec![50, 51, 150, 151, 250, 251]));
 }
+
+#[test]
+fn skipped_damage_is_known_until_its_table_is_removed() {
+    let fixture = Fixture::new();
+    let Fixture { world, shard, .. } = &fixture;
+    let table = fixture.add(Level::Last, &[record(0, 0, 1, 1000)]);
+    world.disk.flip_bit(&shard.state.tables.identity(table).path, 8 * 100);
+    let all = Pager::new(TokenRange::FULL);
+    world.run(shard.scan_readable(&all.request(), &mut |_| true)).expect("damage is skipped");
+    assert!(shard.is_unknown(Token(0)));
+    let removal = |_: &_| TableSetEdit { removed: vec![table], ..TableSetEdit::default() };
+    world.run(shard.state.tables.commit(Vec::new(), removal)).expect("committed");
+    assert!(!shard.is_unknown(Token(0)) && shard.damaged_blocks(TokenRange::FULL).is_empty());
+}

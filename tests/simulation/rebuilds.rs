@@ -413,6 +413,32 @@ fn same_linearizable_keys_are_rebuilt_on_two_replicas_and_revert_only_if_accepte
     }
 }
 
+/// Each partition is first found to be damaged on the other replica too.
+#[test]
+fn many_partitions_that_are_damaged_on_two_replicas_are_rebuilt_without_pauses() {
+    let options = ClusterOptions {
+        has_cache: false,
+        has_separate_drives: true,
+        partition_bits: 7,
+        ..options(1, 3, REGISTERS)
+    };
+    let mut cluster = start(&options);
+    write(&mut cluster, 2, 0..KEYS, put(REGISTERS));
+    flush(&mut cluster);
+    for node in 0..2 {
+        let disk = cluster.disk(node, 0);
+        let tables =
+            disk.files().into_iter().filter(|it| it.0.extension().is_some_and(|it| it == "sst"));
+        for (path, size) in tables {
+            (1..8).for_each(|tenths| disk.flip_bit(&path, size * 8 * tenths / 10));
+        }
+        cluster.start_repair(node, true);
+    }
+    wait(&mut cluster, "the damage is found", |it| is_damaged(it, 0) && is_damaged(it, 1));
+    wait(&mut cluster, "the blocks are rebuilt", |it| !is_damaged(it, 0) && !is_damaged(it, 1));
+    check(&mut cluster, options);
+}
+
 /// Node 1 crashes before its first catch-up. It then needs the sequences that node 0 has skipped, and node 0 needed its vote.
 #[test]
 fn rebuild_ends_beside_a_replica_that_has_never_voted() {
@@ -471,6 +497,7 @@ fn records_survive_a_damaged_block_that_was_readable_during_its_rebuild() {
         if !has_cache {
             cluster.disk(0, 0).flip_bit(&table, 400);
         }
+        assert_eq!(cluster.numbers(0, 0).metrics.counters.corruptions, 1);
         cluster.kill(0);
         cluster.start(0);
         cluster.drive(10 * SECOND);

@@ -308,7 +308,7 @@ impl NodeSnapshot {
     #[must_use]
     pub fn attention(&self) -> Vec<Attention> {
         let mut found = Vec::new();
-        let damaged = self.counters().corruptions + self.counters().scrub_damaged;
+        let damaged = self.counters().corruptions.max(self.counters().scrub_damaged);
         if damaged > 0 {
             let what = format!("{damaged} damaged blocks were found on this node");
             found.push(Attention::new(what, "annulus repair --scrub; check the disk: smartctl -a"));

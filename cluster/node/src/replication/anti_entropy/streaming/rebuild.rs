@@ -158,7 +158,7 @@ impl Rebuild {
         let attempt = self.attempts;
         self.attempts = attempt.wrapping_add(1);
         if parts.is_empty() {
-            return self.clear_unneeded(cx, unknown);
+            return self.clear_unneeded(cx, tracking, unknown);
         }
         let (partition, range) = parts[attempt % parts.len()];
         let may_help = |node: &NodeId| {
@@ -197,16 +197,18 @@ impl Rebuild {
         self.request_page(cx);
     }
 
-    /// No replica of this node is in `unknown`: clears the damage of adjacent partitions without hints. Tables keep the
-    /// records of a partition that has moved away, and their compaction would fail for ever.
+    /// No replica of this node is in `unknown`: clears the damage of adjacent partitions. Tables keep the records of a
+    /// partition that has moved away, and their compaction would fail for ever. So would the delivery of hints.
     fn clear_unneeded<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
+        tracking: &Tracking,
         unknown: &[TokenRange],
     ) {
         let (topology, bits) = (&cx.network.topology, cx.map.partition_bits());
-        let is_unneeded =
-            |it: &PartitionId| cx.store.seen(*it).is_empty() && !cx.store.is_busy(*it);
+        let is_unneeded = |it: &PartitionId| {
+            !cx.store.is_busy(*it) && self.incident.may_give_up(cx, tracking, *it)
+        };
         let first_run = |range: &TokenRange| {
             let mut all =
                 (range.first.partition(bits).0..=range.last.partition(bits).0).map(PartitionId);
@@ -303,6 +305,7 @@ impl Rebuild {
             && self.incident.also_damaged.insert((from.node, filling.range.first))
         {
             // That changes the terms.
+            self.repeat_attempt(cx.now);
             return self.end(cx, false);
         }
         match damaged_until.filter(|_| !filling.remaining.is_empty()) {
@@ -392,8 +395,13 @@ impl Rebuild {
             cx.late.raise(filling.session.partition, promised);
             cx.store.touch_partition(filling.session.partition);
             // The adjacent range follows, so the manifest lists few ranges.
-            (self.next_check, self.attempts) = (now, self.attempts.wrapping_sub(1));
+            self.repeat_attempt(now);
         }
+    }
+
+    /// The next attempt begins at once, with the same choice of a range and a helper.
+    fn repeat_attempt(&mut self, now: Instant) {
+        (self.next_check, self.attempts) = (now, self.attempts.wrapping_sub(1));
     }
 
     /// The helper is lost. A page that has arrived is still merged.

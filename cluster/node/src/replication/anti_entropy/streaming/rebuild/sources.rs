@@ -76,10 +76,16 @@ impl Incident {
         unknown: &[TokenRange],
     ) {
         let acceptances = cx.services.accepted_losses();
+        let is_new = |it: &&TokenRange| !is_within(**it, self.known.as_deref().unwrap_or_default());
+        let new_count = unknown.iter().filter(is_new).count();
+        // A single node counts the requests that fail. In a cluster, other replicas serve them.
+        if !cx.network.topology.is_alone() {
+            cx.metrics.borrow_mut().counters.corruptions += new_count as u64;
+        }
         match &self.known {
             _ if unknown.is_empty() => *self = Incident::default(),
             None => self.forgotten = unknown.to_vec(),
-            Some(known) if unknown.iter().all(|it| is_within(*it, known)) => {}
+            Some(_) if new_count == 0 => {}
             Some(_) => self.found_at = cx.store.clock_last(),
         }
         if acceptances > self.acceptances {
@@ -154,6 +160,35 @@ impl Incident {
             may_revert: may_revert && !has_better_helper,
             late,
         })
+    }
+
+    /// Whether this node may give up its unreadable records of a partition of which it is no replica. The replicas will
+    /// then count its writes as seen, so each must already have those that exist on any other node.
+    pub(super) fn may_give_up<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        tracking: &Tracking,
+        partition: PartitionId,
+    ) -> bool {
+        let here = cx.store.seen(partition);
+        if here.is_empty() {
+            return true;
+        }
+        let mut replicas = cx.network.topology.holders(partition);
+        replicas.retain(|it| !is_replaced(&cx.schema, *it));
+        let all: Vec<NodeId> =
+            replicas.iter().copied().chain(tracking.fallbacks(partition)).collect();
+        let Some(elsewhere) = tracking.seen_by(&all, partition, self.found_at) else {
+            return false;
+        };
+        let is_complete = |there: SeenSet| {
+            here.iter().all(|(origin, here)| {
+                there.of(origin).covers(here) || there.of(origin).covers(elsewhere.of(origin))
+            })
+        };
+        replicas
+            .iter()
+            .all(|it| tracking.seen_by(&[*it], partition, self.found_at).is_some_and(is_complete))
     }
 
     fn standing<D: Disk, R: Runtime>(

@@ -98,6 +98,7 @@ const AUDIT_NANOS: u64 = 60_000_000_000;
 /// The most disk operations for which a record of the log waits: its write, a sync in progress and the next sync, each
 /// of at most two segments. Segments are tiny here, so it can also wait for the creation of two, of six operations each.
 const LOG_OPERATIONS_MAX: u64 = 5 + 2 * 6;
+const SLOW_DISK_NANOS: u64 = 10_000_000;
 
 struct Node {
     hosts: Vec<Host>,
@@ -192,6 +193,10 @@ impl SimCluster {
             ..tiny_options()
         };
         engine.log.durability = options.durability;
+        // A slow disk could not create tiny segments as fast as they fill, and records would wait for more than two.
+        if options.durability != Durability::Sync && options.disk_nanos_max > SLOW_DISK_NANOS {
+            engine.log.segment_size *= 8;
+        }
         (engine.space.pace_below, engine.space.refuse_below) = (FULL_DISK_BYTES, FULL_DISK_BYTES);
         if !options.has_cache {
             engine.cache_size = 0;

@@ -119,6 +119,10 @@ sample_new_seeds() {
         echo "*** WARNING a new seed failed: replay it with the command in the log, and fix the fault"
 }
 
+optimized_swarm() {
+    cargo run --quiet --profile swarm -p annulus-tests --bin swarm -- "$@"
+}
+
 # fuzz TARGET SECONDS. Without a sanitizer, the stable compiler suffices. New inputs stay in the build directory.
 fuzz() {
     need c++:g++

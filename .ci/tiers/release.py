@@ -70,7 +70,7 @@ def long_steps(scenarios: str, first_seed: int) -> list[Step]:
         first, count = (0, int(fixed[0])) if fixed else (first_seed, NEW_SEEDS)
         for offset in range(0, count, SEEDS_PER_STEP):
             options = f"--scenario {name} --first {first + offset} --seeds {min(SEEDS_PER_STEP, count - offset)}"
-            batches.append((offset, Step(f"seeds-{name}-{offset}", Lane.MAIN, f'"$built/swarm" {options}')))
+            batches.append((offset, Step(f"seeds-{name}-{offset}", Lane.MAIN, f"optimized_swarm {options}")))
     # Every scenario runs its first batch before any runs its second.
     steps = [step for _, step in sorted(batches, key=lambda batch: batch[0])]
     targets = sorted(path.stem for path in Path("tests/fuzz/fuzz_targets").glob("*.rs"))

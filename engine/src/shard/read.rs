@@ -124,6 +124,8 @@ pub(super) enum Damage {
     Fail,
     /// Skip them, as if they did not exist.
     Skip,
+    /// The same, without recording a damaged block.
+    Ignore,
 }
 
 /// A search that needs disk reads.

@@ -122,7 +122,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     ) -> u64 {
         let mut read_bytes = 0;
         let _ =
-            self.scan_by(Damage::Skip, request, request.namespace, &mut read_bytes, visit).await;
+            self.scan_by(Damage::Ignore, request, request.namespace, &mut read_bytes, visit).await;
         read_bytes
     }
 
@@ -156,7 +156,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             // Records lost with quarantined tables end the scan with an error.
             let lost = match damage {
                 Damage::Fail => self.first_lost(&set, &rest),
-                Damage::Skip => None,
+                Damage::Skip | Damage::Ignore => None,
             };
             if let Some((token, error)) = &lost {
                 if *token <= rest.first {
@@ -185,8 +185,13 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                     Step::Passed => {}
                     Step::NeedsBlock(cursor) => {
                         let loaded = tables.load(cursor, &state.scan_buffers, read_bytes).await;
-                        match loaded.inspect_err(|error| _ = self.note_damage(error)) {
-                            Err(Error::Corrupt { .. }) if damage == Damage::Skip => {}
+                        if let Err(error) = &loaded
+                            && damage != Damage::Ignore
+                        {
+                            self.note_damage(error);
+                        }
+                        match loaded {
+                            Err(Error::Corrupt { .. }) if damage != Damage::Fail => {}
                             loaded => loaded?,
                         }
                     }

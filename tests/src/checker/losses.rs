@@ -57,7 +57,7 @@ impl<'h> KeyFaults<'h> {
             let has_hint =
                 |it: &Receipt| it.version.dot.origin == origin_of(node) || it.acks > it.primary;
             placement.may_be_replica(key, node, at)
-                || writes.filter_map(Event::receipt).any(|it| has_hint(&it))
+                || writes.filter_map(Event::receipt).any(has_hint)
         };
         // Damage alone excuses nothing, because the replica must refuse reads until it has the records again.
         let has_other_loss = |node, at| {

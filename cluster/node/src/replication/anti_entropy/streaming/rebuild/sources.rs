@@ -40,7 +40,7 @@ pub(super) struct Incident {
 
 /// What another replica can contribute to a rebuild.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum SourceState {
     Intact,
     /// It has never voted, and its first catch-up may wait for this replica.
     Waiting,
@@ -104,26 +104,26 @@ impl Incident {
     ) -> Option<Terms> {
         let (topology, partition) =
             (&cx.network.topology, range.first.partition(cx.map.partition_bits()));
-        let standing = |node| self.standing(cx, tracking, node, range.first);
+        let state_of = |node| self.state_of(cx, tracking, node, range.first);
         let replicas = topology.replicas(partition);
         let others = || replicas.iter().copied().filter(|it| *it != topology.own());
-        let count = |wanted| others().filter(|it| standing(*it) == wanted).count();
-        let has_removed = count(Standing::Removed) > 0;
+        let count = |wanted| others().filter(|it| state_of(*it) == wanted).count();
+        let has_removed = count(SourceState::Removed) > 0;
         // Before that version, a replica cannot report which keys are damaged.
-        let is_damaged_too = |node: &NodeId| match standing(*node) {
-            Standing::Intact | Standing::Waiting => {
+        let is_damaged_too = |node: &NodeId| match state_of(*node) {
+            SourceState::Intact | SourceState::Waiting => {
                 cx.schema.level() < SYNC_FAILED_LEVEL && is_damaged(cx, *node, range.first)
             }
-            other => other == Standing::Damaged,
+            other => other == SourceState::Damaged,
         };
         let damaged: Vec<NodeId> = others().filter(is_damaged_too).collect();
-        let lost = count(Standing::Successor) + damaged.len();
+        let lost = count(SourceState::Successor) + damaged.len();
         let is_accepted = is_within(range, &self.accepted);
         let may_revert = (has_removed || (lost > 0 && lost + 1 >= majority(replicas.len())))
             && !is_accepted
             && has_linearizable_keys(cx, partition);
         let will_vote = |node: &NodeId| {
-            standing(*node) == Standing::Intact
+            state_of(*node) == SourceState::Intact
                 && tracking.has_kept(*node, partition) != Some(false)
                 && !(is_accepted
                     && cx.reported_faults(*node, range.first).contains(Fault::Incomplete))
@@ -150,8 +150,8 @@ impl Incident {
             all.union(&tracking.seen_by(&damaged, partition, Timestamp::ZERO)?);
         }
         // A successor is expected to lack writes.
-        let has_better_helper = standing(helper) == Standing::Successor
-            && count(Standing::Intact) + count(Standing::Waiting) > 0;
+        let has_better_helper = state_of(helper) == SourceState::Successor
+            && count(SourceState::Intact) + count(SourceState::Waiting) > 0;
         Some(Terms {
             seen,
             is_seen_partial,
@@ -162,7 +162,7 @@ impl Incident {
         })
     }
 
-    /// Whether this node may give up its unreadable records of a partition of which it is no replica. The replicas will
+    /// Whether this node may give up its unreadable records of a partition that it does not replicate. The replicas will
     /// then count its writes as seen, so each must already have those that exist on any other node.
     pub(super) fn may_give_up<D: Disk, R: Runtime>(
         &self,
@@ -191,24 +191,24 @@ impl Incident {
             .all(|it| tracking.seen_by(&[*it], partition, self.found_at).is_some_and(is_complete))
     }
 
-    fn standing<D: Disk, R: Runtime>(
+    fn state_of<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
         tracking: &Tracking,
         node: NodeId,
         token: Token,
-    ) -> Standing {
+    ) -> SourceState {
         let partition = token.partition(cx.map.partition_bits());
         if is_replaced(&cx.schema, node) {
-            Standing::Removed
+            SourceState::Removed
         } else if tracking.has_lost(node, partition, &View { shard: &cx.store, wall: cx.wall }) {
-            Standing::Successor
+            SourceState::Successor
         } else if self.also_damaged.contains(&(node, token)) && is_damaged(cx, node, token) {
-            Standing::Damaged
+            SourceState::Damaged
         } else if self.has_repair_failed && self.is_new(tracking, node, partition) {
-            Standing::Waiting
+            SourceState::Waiting
         } else {
-            Standing::Intact
+            SourceState::Intact
         }
     }
 

@@ -446,7 +446,7 @@ fn prepare_cassandra(
     layout: Layout,
     warmup_max: Option<Duration>,
 ) -> Result<(), Failed> {
-    let cold = cassandra::warm_up(server, warmup_max)?;
+    let cold = server.with_all_cores(|server| cassandra::warm_up(server, warmup_max))?;
     server.warnings.extend(cold);
     server.warnings.extend(cassandra::cores_warning(layout.nodes, server.core_count()));
     cassandra::start_gateway(server, layout)

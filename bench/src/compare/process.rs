@@ -112,6 +112,19 @@ impl Process {
         check_call(unsafe { libc::kill(self.id().cast_signed(), signal) })
     }
 
+    /// Moves all its threads to the cores, a list for `taskset`. Fails if a thread ends meanwhile.
+    pub(super) fn pin(&self, cores: &str) -> io::Result<()> {
+        // A thread that starts during the first pass may inherit the earlier cores.
+        for _ in 0..2 {
+            let line = format!("--all-tasks --pid --cpu-list {cores} {}", self.id());
+            let output = isolated_command(Path::new("taskset")).args(words(&line)).output()?;
+            if !output.status.success() {
+                return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim()));
+            }
+        }
+        Ok(())
+    }
+
     /// Starts the program again. Fails while it is still running.
     pub(super) fn respawn(&mut self) -> io::Result<()> {
         self.child.try_wait()?.ok_or_else(|| io::Error::other("its process has not ended"))?;

@@ -74,6 +74,11 @@ impl Cores {
         (shards.len() >= shards_per_node).then_some(Cores { shards, shards_per_node, load })
     }
 
+    /// The cores of all nodes and of the load generator, as a list for `taskset`.
+    fn all(&self) -> String {
+        Vec::from_iter(self.shards.iter().chain([&self.load]).map(usize::to_string)).join(",")
+    }
+
     /// The cores of a node, as a list for `taskset`.
     fn of_node(&self, index: usize) -> String {
         let cores = self.shards.iter().cycle().skip(index * self.shards_per_node);
@@ -440,6 +445,25 @@ impl Server {
         let broken = |error| failed(format!("cannot start {}: {error}", self.program.name));
         self.processes.push(process.map_err(broken)?);
         Ok(())
+    }
+
+    /// Lets its nodes use the cores of all nodes and of the load generator during `work`.
+    pub(super) fn with_all_cores<R>(
+        &mut self,
+        work: impl FnOnce(&mut Server) -> Result<R, Failed>,
+    ) -> Result<R, Failed> {
+        let Some(cores) = self.cores.clone() else { return work(self) };
+        self.pin_nodes(|_| cores.all())?;
+        let result = work(self)?;
+        self.pin_nodes(|index| cores.of_node(index))?;
+        Ok(result)
+    }
+
+    fn pin_nodes(&self, cores_of: impl Fn(usize) -> String) -> Result<(), Failed> {
+        let mut nodes = self.processes.iter().enumerate();
+        nodes.try_for_each(|(index, node)| {
+            retry(self.program.name, &mut [], || node.pin(&cores_of(index)))
+        })
     }
 
     /// The core of the load generator, as a list for `taskset`.

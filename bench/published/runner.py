@@ -24,6 +24,7 @@ NAMES = {
     "kvrocks": "Kvrocks",
     "memcached": "memcached",
     "redis-server": "Redis",
+    ROCKSDB: "RocksDB",
     "valkey-server": "Valkey",
 }
 

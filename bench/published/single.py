@@ -126,4 +126,4 @@ def engine(run: Runner) -> Iterator[str]:
     columns = [[side[0] for side in pairs(output, rf"^\| get, 32 in flight \| {it}", 1)] for it in measures]
     yield wrap(f"""[Both engines](../../bench/README.md#compare-the-engine-with-rocksdb) run without a network, with
         {keys:,} values of 1 KiB, a 256 MiB cache and 32 reads in flight.""")
-    yield table(["Engine", "Reads/s", "CPU (µs)", "Device reads per GET"], zip(("RocksDB 7.8", "Annulus"), *columns))
+    yield table(["Engine", "Reads/s", "CPU (µs)", "Device reads per GET"], zip(("RocksDB", "Annulus"), *columns))

@@ -94,7 +94,7 @@ fn open(options: &Options) -> rocksdb::DB {
     config.set_level_compaction_dynamic_level_bytes(true);
     config.set_bytes_per_sync(1 << 20);
     let mut table = BlockBasedOptions::default();
-    table.set_block_cache(&Cache::new_lru_cache(options.cache_bytes).expect("a cache"));
+    table.set_block_cache(&Cache::new_lru_cache(options.cache_bytes));
     table.set_block_size(4096);
     table.set_bloom_filter(10.0, false);
     table.set_cache_index_and_filter_blocks(true);
@@ -317,9 +317,24 @@ fn write(options: &Options, phase: &str) {
     );
 }
 
+/// The version of the linked library. Its C interface reports it only in the options file of a database.
+fn version() -> String {
+    let dir = std::env::temp_dir().join(format!("annulus-rivals-{}", std::process::id()));
+    std::fs::create_dir(&dir).expect("a temporary directory");
+    drop(rocksdb::DB::open_default(&dir).expect("open RocksDB"));
+    let files = std::fs::read_dir(&dir).expect("list the database").flatten();
+    let texts: String = files.filter_map(|it| std::fs::read_to_string(it.path()).ok()).collect();
+    std::fs::remove_dir_all(&dir).expect("remove the database");
+    let version = texts.lines().find_map(|line| line.trim().strip_prefix("rocksdb_version="));
+    version.expect("a version in the options file").to_owned()
+}
+
 fn main() {
     let mut args = std::env::args().skip(1);
     let phase = args.next().expect("load, get, absent, overwrite, sync or open");
+    if phase == "--version" {
+        return println!("RocksDB {}", version());
+    }
     let options = options(args);
     match phase.as_str() {
         "get" => get(&options, 0),

@@ -118,7 +118,11 @@ impl<'a> TableCursor<'a> {
 
     fn parse(&mut self, handle: BlockHandle) {
         let at = to_usize(handle.offset - self.buffer_offset);
-        match Block::parse_shared(&self.buffer, at, handle, self.table.identity.salt) {
+        let parsed = match self.table.condemned.contains(&handle.offset) {
+            true => Err("the block was damaged, and is no longer read"),
+            false => Block::parse_shared(&self.buffer, at, handle, self.table.identity.salt),
+        };
+        match parsed {
             Ok(block) => (self.records, self.block) = (block.positions(self.range), Some(block)),
             Err(_) if self.table.voided.contains(&handle.offset) => {}
             Err(what) => {

@@ -264,6 +264,11 @@ impl Preparation<'_> {
                 identity: TableIdentity { id, salt, path },
                 live: entry.live.clone(),
                 voided: layout.voided.range((id, 0)..=(id, u64::MAX)).map(|it| it.1).collect(),
+                condemned: layout
+                    .condemned_blocks()
+                    .filter(|it| it.0 == id)
+                    .map(|it| it.1)
+                    .collect(),
                 spooled: None,
             })
         });

@@ -35,6 +35,8 @@ pub(super) struct StoredTable {
     pub(super) live: Ranges,
     /// Offsets of blocks that were unreadable on the node, and no longer needed there.
     pub(super) voided: Vec<u64>,
+    /// Offsets of blocks that the node no longer read, because their records may be obsolete.
+    pub(super) condemned: Vec<u64>,
     /// Position of its index in the spool.
     pub(super) spooled: Option<Range<u64>>,
 }

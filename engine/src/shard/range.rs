@@ -136,7 +136,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 // Beyond the expected count, as among many tombstones, the reads grow with the page.
                 let wanted = page.request.expected_count.abs_diff(page.examined_items);
                 for cursor in cursors.iter_mut().filter(|cursor| cursor.needs_block()) {
-                    cursor.load(self, &page.request, wanted).await?;
+                    cursor.load(self, set.layout(), &page.request, wanted).await?;
                 }
                 if state.memory.borrow().replicas().incarnation(token) != incarnation {
                     return Err(Error::Busy { what: "the partition has moved to other nodes" });

@@ -7,6 +7,11 @@
 //! the unreadable data is void: the manifest records it, reads skip it, and compaction drops it.
 //! Damaged blocks are known once a read finds them; a restart forgets them until they are found
 //! again. Quarantined tables are in the manifest.
+//!
+//! A damaged block may become readable again, but its records can be obsolete: a rebuild does not delete a value that it
+//! cannot read, and does not restore a tombstone that the other replicas have purged. So a rebuilt block is *condemned*:
+//! it is never read again. A void block that is not condemned is still read if possible, because earlier releases did
+//! not store its readable records again.
 
 use crate::disk::Disk;
 use crate::log::Lsn;
@@ -14,7 +19,7 @@ use crate::model::{Timestamp, Token, TokenRange};
 use crate::runtime::Runtime;
 use crate::shard::recover::LOG_DIR;
 use crate::sstable::TableId;
-use crate::tables::metadata::{EditMetadata, LOG, Lost};
+use crate::tables::metadata::{CONDEMNED, EditMetadata, LOG, Lost};
 use crate::tables::{Layout, Ranges, TableSet, TableSetEdit, quarantine_name};
 use crate::{Error, Result};
 
@@ -27,6 +32,21 @@ pub(crate) struct Damaged {
     offset: u64,
     /// Tokens that it may contain and that have not been cleared.
     left: Ranges,
+    /// Otherwise the error was transient, and a rebuild has read the block.
+    has_failed_again: bool,
+}
+
+/// Why a range is no longer unknown.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Clearance {
+    Rebuilt,
+    GivenUp,
+}
+
+impl Damaged {
+    fn block(&self) -> (TableId, u64) {
+        (self.table, self.offset)
+    }
 }
 
 impl<D: Disk, R: Runtime> Shard<D, R> {
@@ -68,47 +88,73 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     #[must_use]
     pub fn damaged_blocks(&self, range: TokenRange) -> Vec<(TableId, u64)> {
         let damaged = self.state.damaged.borrow();
-        let within = damaged
-            .iter()
-            .filter(|it| self.is_live(it) && it.left.iter().any(|left| left.overlaps(&range)));
-        within.map(|it| (it.table, it.offset)).collect()
+        let within = damaged.iter().filter(|it| self.is_live(it) && it.left.overlaps(&range));
+        within.map(Damaged::block).collect()
     }
 
     /// Declares the range complete: every missing record in it has been merged in again
-    /// ([`Shard::merge_in`] accepts them although their dots are seen). Waits until they are
-    /// durable.
+    /// ([`Shard::merge_in`] accepts them although their dots are seen). That includes all records
+    /// of a damaged block, even if it was readable meanwhile. Waits until they are durable.
     ///
     /// # Errors
     /// Log and I/O errors. State: the range is still unknown.
     pub async fn clear_unknown(&self, range: TokenRange) -> Result<()> {
+        self.clear(range, Clearance::Rebuilt).await
+    }
+
+    /// As [`Shard::clear_unknown`], for a range whose missing records are not needed here. Nothing has stored them again,
+    /// so their blocks are still read if possible.
+    ///
+    /// # Errors
+    /// As [`Shard::clear_unknown`].
+    #[doc(hidden)]
+    pub async fn give_up_unknown(&self, range: TokenRange) -> Result<()> {
+        self.clear(range, Clearance::GivenUp).await
+    }
+
+    async fn clear(&self, range: TokenRange, clearance: Clearance) -> Result<()> {
         let state = &*self.state;
         // The caller has not replaced the blocks that are found from now on.
         let mut damaged = state.damaged.borrow().clone();
+        damaged.retain(|it| self.is_live(it) && it.left.overlaps(&range));
+        let mut condemned = match clearance {
+            Clearance::Rebuilt => self.overlapping_damage(&damaged, range),
+            Clearance::GivenUp => Vec::new(),
+        };
+        let may_be_obsolete = !condemned.is_empty();
         let appended: Lsn = state.log.appended();
         state.log.wait_durable(appended).await?;
-        damaged.iter_mut().for_each(|damaged| damaged.left.subtract(&range));
-        let done = |damaged: &&Damaged| damaged.left.is_empty();
-        let voided: Vec<_> =
-            damaged.iter().filter(done).map(|damaged| (damaged.table, damaged.offset)).collect();
-        let edit = |layout: &Layout| {
-            let voided = layout.voided.iter().copied().chain(voided.iter().copied());
-            let metadata = EditMetadata {
-                lost: Some(without(&layout.lost, &range)),
-                voided: Some(voided.collect()),
-                ..EditMetadata::default()
-            };
-            TableSetEdit { facts: metadata, ..TableSetEdit::default() }
-        };
-        state.tables.commit(Vec::new(), edit).await?;
+        damaged.iter_mut().for_each(|it| it.left.subtract(&range));
+        let voided = || damaged.iter().filter(|it| it.left.is_empty());
+        if clearance == Clearance::Rebuilt {
+            condemned.extend(voided().map(Damaged::block));
+        }
+        let set = state.tables.current();
+        for (table, offset) in &condemned {
+            set.table(*table).inspect(|table| table.condemn(*offset));
+        }
+        drop(set);
         // The rebuild has seen neither a cached record of one block, nor its tombstone in another.
-        if self.damaged_blocks(range).len() > 1 {
+        if may_be_obsolete {
             let cache = &mut *state.cache.borrow_mut();
             let budget = cache.budget();
             cache.set_budget(0);
             cache.set_budget(budget);
         }
+        let edit = |layout: &Layout| {
+            let marks = condemned.iter().map(|(table, offset)| (*table, offset | CONDEMNED));
+            let all =
+                layout.voided.iter().copied().chain(voided().map(Damaged::block)).chain(marks);
+            let metadata = EditMetadata {
+                lost: Some(without(&layout.lost, &range)),
+                voided: Some(all.collect()),
+                ..EditMetadata::default()
+            };
+            TableSetEdit { facts: metadata, ..TableSetEdit::default() }
+        };
+        state.tables.commit(Vec::new(), edit).await?;
         for known in &mut *state.damaged.borrow_mut() {
-            if damaged.iter().any(|it| (it.table, it.offset) == (known.table, known.offset)) {
+            if damaged.iter().any(|it| it.block() == known.block()) {
                 known.left.subtract(&range);
             }
         }
@@ -149,6 +195,29 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         Ok(())
     }
 
+    /// The blocks of `damaged` that the rebuild could not read, and that share a token of `range` with the damage of another
+    /// table, which may contain the tombstones of their records. Other blocks may be read until they are void: their
+    /// remaining records may exist nowhere else.
+    fn overlapping_damage(&self, damaged: &[Damaged], range: TokenRange) -> Vec<(TableId, u64)> {
+        let set = self.state.tables.current();
+        let overlaps_other = |block: &&Damaged| {
+            block.left.within(&range).any(|part| {
+                damaged.iter().any(|it| it.table != block.table && it.left.overlaps(&part))
+                    || set
+                        .layout()
+                        .lost
+                        .iter()
+                        .any(|it| it.table != block.table && it.range.overlaps(&part))
+            })
+        };
+        damaged
+            .iter()
+            .filter(|it| it.has_failed_again)
+            .filter(overlaps_other)
+            .map(Damaged::block)
+            .collect()
+    }
+
     /// Compaction removes the table if the error was transient.
     fn is_live(&self, damaged: &Damaged) -> bool {
         self.state.tables.current().table(damaged.table).is_some()
@@ -163,12 +232,16 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let Some(live) = set.table(table) else { return false };
         let Some(tokens) = live.tokens_at(*offset) else { return false };
         let mut damaged = self.state.damaged.borrow_mut();
-        let known = |known: &Damaged| (known.table, known.offset) == (table, *offset);
-        if damaged.iter().any(known) || set.layout().is_voided(table, error) {
+        if let Some(known) = damaged.iter_mut().find(|it| it.block() == (table, *offset)) {
+            known.has_failed_again = true;
+            return false;
+        }
+        if set.layout().is_voided(table, error) {
             return false;
         }
         damaged.retain(|damaged| set.table(damaged.table).is_some());
-        damaged.push(Damaged { table, offset: *offset, left: Ranges::of(tokens) });
+        let left = Ranges::of(tokens);
+        damaged.push(Damaged { table, offset: *offset, left, has_failed_again: false });
         true
     }
 

@@ -8,6 +8,7 @@
 //! call the public methods that depend on them being there: `file`, `filter`, `index`, `locate`,
 //! `handle_at`, `bytes_touching`, `bytes_inside` and `get`.
 
+use std::cell::RefCell;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -60,6 +61,8 @@ pub struct Table<F> {
     resident: Resident,
     groups: Box<[GroupSize]>,
     namespaces: Option<Box<NamespaceIndex>>,
+    /// The offsets of blocks that must not be read, and the offset at which their damage is reported.
+    condemned: RefCell<Vec<(Range<u64>, u64)>>,
 }
 
 /// The result of a lookup in the part of an index that is in memory.
@@ -152,7 +155,8 @@ tracing::warn!(%path, offset, what, "ignoring the damaged namespaces section of 
         let resident = Resident::new(filter, index, pages, account, other_bytes);
         let (meta, alignment) = (TableMeta::new(&footer, partitions), file.alignment());
         drop(open);
-        Ok(Table { file: table_file, alignment, identity, meta, resident, groups, namespaces })
+        let (file, condemned) = (table_file, RefCell::default());
+        Ok(Table { file, alignment, identity, meta, resident, groups, namespaces, condemned })
     }
 
     /// Properties of the table that are known without reading blocks.
@@ -377,6 +381,18 @@ tracing::warn!(%path, offset, what, "ignoring the damaged namespaces section of 
         page.or_else(|| top.block_around(offset)).map(|page| top.tokens_of(page))
     }
 
+    /// Makes damage at this offset permanent: the block, or each block of the page of the index, fails its check even if
+    /// the device returns its bytes again.
+    pub(crate) fn condemn(&self, offset: u64) {
+        let page = self.resident.pages().and_then(|pages| pages.page_damaged_at(offset));
+        let blocks =
+            page.map_or(offset..offset + 1, |page| self.pages().top().bytes(page..page + 1));
+        let mut condemned = self.condemned.borrow_mut();
+        if condemned.iter().all(|it| it.1 != offset) {
+            condemned.push((blocks, offset));
+        }
+    }
+
     /// The block that begins at this offset, if one does: for warm lists.
     #[must_use]
     pub fn handle_at(&self, offset: u64) -> Option<BlockHandle> {
@@ -555,13 +571,31 @@ tracing::warn!(%path, offset, what, "ignoring the damaged namespaces section of 
         self.check(handle, Block::parse(bytes, at, handle, self.identity.salt))
     }
 
-    /// Turns a violated rule of a block into an error.
+    /// Turns a violated rule of a block into an error. Every read of a block ends here.
     pub(crate) fn check<T>(
         &self,
         handle: BlockHandle,
         parsed: std::result::Result<T, Invalid>,
     ) -> Result<T> {
+        if !self.condemned.borrow().is_empty() {
+            self.check_condemned(handle)?;
+        }
         parsed.map_err(|what| corrupt(&self.identity.path, handle.offset, what))
+    }
+
+    #[cold]
+    fn check_condemned(&self, handle: BlockHandle) -> Result<()> {
+        // A void block of a page that is not void yet must stay void.
+        let condemned = self.condemned.borrow();
+        let found =
+            condemned.iter().filter(|it| it.0.contains(&handle.offset)).map(|it| it.1).min();
+        found.map_or(Ok(()), |offset| {
+            Err(corrupt(
+                &self.identity.path,
+                offset,
+                "the block was damaged, and is no longer read",
+            ))
+        })
     }
 
     /// Looks up a key without the cache: for tools and tests.

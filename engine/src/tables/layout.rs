@@ -13,7 +13,7 @@ use std::rc::Rc;
 
 use super::arcs::Arcs;
 use super::edit::{AddedTable, Consumed, Level, TableSetEdit, TableSummary};
-use super::metadata::{EditMetadata, Lost, Replica};
+use super::metadata::{CONDEMNED, EditMetadata, Lost, Replica};
 use super::ranges::Ranges;
 use crate::error::Error;
 use crate::log::Lsn;
@@ -125,7 +125,8 @@ pub struct Layout {
     pub logged: Lsn,
     /// Records lost with quarantined tables or abandoned parts of the log.
     pub lost: Vec<Lost>,
-    /// Blocks of live tables, by offset, that are unreadable but no longer needed.
+    /// Blocks of live tables, by offset, that are unreadable but no longer needed. Offsets from 2^63 on mark the blocks
+    /// that must not be read again.
     pub voided: BTreeSet<(TableId, u64)>,
     /// Partitions that have seen writes or were dropped, as of `released`.
     pub replicas: Rc<BTreeMap<PartitionId, Replica>>,
@@ -170,6 +171,13 @@ impl Layout {
             Error::Corrupt { offset, .. } => self.voided.contains(&(table, *offset)),
             _ => false,
         }
+    }
+
+    /// The tables and offsets of the blocks that must not be read again.
+    #[doc(hidden)]
+    pub fn condemned_blocks(&self) -> impl Iterator<Item = (TableId, u64)> {
+        let marks = self.voided.iter().filter(|(_, offset)| offset & CONDEMNED != 0);
+        marks.map(|(table, offset)| (*table, offset & !CONDEMNED))
     }
 
     /// Upper tables, newest first.

@@ -14,6 +14,8 @@
 //! | varint | replicas | count                                                               |
 //! | each   | replica  | partition, generation, length of the set, the set (`seen.rs`)       |
 //! | varint | splits   | in version 3 only; not 0                                            |
+//!
+//! An entry of `voided` whose offset has the top bit set marks the block as condemned instead. Earlier releases ignore it.
 
 use std::rc::Rc;
 
@@ -24,6 +26,9 @@ use crate::model::varint::{self, Reader};
 use crate::model::{PartitionId, Timestamp, Token, TokenRange};
 use crate::sstable::TableId;
 use crate::steps::{POINTER_BYTES, Steps};
+
+/// The bit of an offset in `voided` that marks a condemned block: one that must not be read again.
+pub(crate) const CONDEMNED: u64 = 1 << 63;
 
 /// State of a shard's replica of a partition, besides the records.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,7 +75,7 @@ pub struct EditMetadata {
     pub logged: Lsn,
     /// All lost ranges, if they changed.
     pub lost: Option<Vec<Lost>>,
-    /// All blocks (table, offset) that are unreadable but no longer needed, if they changed.
+    /// All blocks (table, offset) that are unreadable but no longer needed, and the marks of condemned blocks, if they changed.
     pub voided: Option<Vec<(TableId, u64)>>,
     /// Partitions that changed.
     pub replicas: Vec<(PartitionId, Replica)>,

@@ -231,6 +231,9 @@ impl<D: Disk> Tables<D> {
         // The number of an orphaned file is not reused either.
         let used = ids.iter().map(|id| id.0 + 1).max().unwrap_or(0);
         layout.next_table = layout.next_table.max(used);
+        for (table, offset) in layout.condemned_blocks() {
+            opened.get(&table).inspect(|table| table.condemn(offset));
+        }
         let tables =
             Tables::start(disk, dir, owner, pool, manifest, TableSet::new(layout, &opened));
         tables.inner.garbage.replace(in_use);

@@ -284,6 +284,25 @@ fn damage_loses_only_what_cannot_be_read() {
 }
 
 #[test]
+fn condemned_block_is_skipped_although_it_is_readable() {
+    let (void, condemned) = ((TableId(1), 0), (TableId(1), 1 << 63));
+    for (voided, keys, is_reported) in [
+        (vec![void], 100..101, false),
+        (vec![void, condemned], 90..100, false),
+        (vec![condemned], 90..100, true),
+    ] {
+        run(async {
+            let (mut builder, mut edit) = (Builder::new(false), TableSetEdit::default());
+            edit.facts.voided = Some(voided.clone());
+            builder.add_node(&[(Level::Last, Vec::from_iter(writes(0, 100, 2)))], &edit).await;
+            let outcome = builder.restore().await;
+            assert!(keys.contains(&outcome.live.len()), "{voided:?}: {}", outcome.live.len());
+            assert_eq!(outcome.damaged_nodes.contains(&1), is_reported, "{voided:?}");
+        });
+    }
+}
+
+#[test]
 fn partition_that_was_not_split_belongs_to_all_its_segments() {
     let range = |first, last| TokenRange { first: Token(first), last: Token(last) };
     let mut held = vec![(range(0, 99), 0)];

@@ -20,7 +20,7 @@ use crate::model::items::Direction;
 use crate::runtime::Runtime;
 use crate::shard::Shard;
 use crate::sstable::{Block, BlockHandle, SHORT_BLOCK_MAX, TableId, TokenIndex};
-use crate::tables::LiveTable;
+use crate::tables::{Layout, LiveTable};
 use crate::{Result, prefetch};
 
 /// Most bytes of a read of several blocks.
@@ -100,17 +100,18 @@ impl<F: File> Cursor<F> {
     /// that the page will probably still take.
     ///
     /// # Errors
-    /// Read errors, except for blocks that are known to be void.
+    /// Read errors, except for blocks that were void in `layout`. The read may lack the rebuilt records of later ones.
     pub(super) async fn load<D: Disk<File = F>, R: Runtime>(
         &mut self,
         shard: &Shard<D, R>,
+        layout: &Layout,
         request: &RangeRequest,
         wanted: usize,
     ) -> Result<()> {
         self.direction = request.direction;
         while self.needs_block() {
             if let Err(error) = self.load_next(shard, request, wanted).await
-                && !shard.state.tables.current().layout().is_voided(self.table.id(), &error)
+                && !layout.is_voided(self.table.id(), &error)
             {
                 shard.note_damage(&error);
                 return Err(error);

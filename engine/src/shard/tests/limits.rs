@@ -324,6 +324,7 @@ fn unreadable_page_is_never_reported_as_absent() {
 
     // Neither the index nor the blocks of one table are left.
     let table = Rc::clone(&shard.state.tables.current().last()[0]);
+    let intact = world.disk.read_file(&table.identity().path).unwrap();
     let zeros = vec![0; usize::try_from(table.meta().size).unwrap()];
     world.disk.overwrite(&table.identity().path, 0, &zeros);
     let mut lost = Vec::new();
@@ -337,5 +338,12 @@ fn unreadable_page_is_never_reported_as_absent() {
     assert!(!lost.is_empty());
     assert!(lost.iter().all(|it| shard.is_unknown(Token::of_key(key(*it).as_bytes(), 3))));
     world.run(shard.clear_unknown(TokenRange::FULL)).unwrap();
+    assert!(lost.iter().all(|it| world.run(read(&shard, *it)).unwrap().is_none()));
+
+    // The blocks of a rebuilt page are not read again, even with the whole index in memory.
+    world.disk.overwrite(&table.identity().path, 0, &intact);
+    assert!(lost.iter().all(|it| world.run(read(&shard, *it)).unwrap().is_none()));
+    world.run(shard.close()).unwrap();
+    let shard = open(&world, TableLimits::default());
     assert!(lost.iter().all(|it| world.run(read(&shard, *it)).unwrap().is_none()));
 }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use super::*;
 use crate::sim::Rng;
+use crate::tables::{Lost, TableSetEdit};
 
 fn token_of(key: &str) -> Token {
     Token::of_key(key.as_bytes(), 3)
@@ -149,6 +150,112 @@ fn compaction_pauses_at_a_damaged_block_until_it_is_refilled() {
     settle(&world);
     assert_eq!(missing(&world, &shard), [0usize; 0]);
     assert!(!tables(&world).contains(&table));
+}
+
+/// A shard with one damaged block, the keys in that block, and the path of its table.
+fn with_damaged_block(world: &World) -> (TestShard, Vec<usize>, PathBuf) {
+    let (shard, _, table) = flushed(world);
+    world.disk.flip_bit(&table, 8 * 9000);
+    let lost = missing(world, &shard);
+    assert!(lost.len() > 2, "{lost:?}");
+    (shard, lost, table)
+}
+
+fn heal(world: &World, table: &Path) {
+    world.disk.flip_bit(table, 8 * 9000);
+}
+
+/// The first half of the only unknown range.
+fn first_half(shard: &TestShard) -> TokenRange {
+    let [range] = shard.unknown_ranges()[..] else { panic!("{:?}", shard.unknown_ranges()) };
+    TokenRange { first: range.first, last: Token(range.first.0 / 2 + range.last.0 / 2) }
+}
+
+fn lose_other_table(world: &World, shard: &TestShard, range: TokenRange) {
+    let (mut edit, table) = (TableSetEdit::default(), shard.state.tables.next_table_id());
+    edit.facts.lost = Some(vec![Lost { table, range, max_timestamp: Timestamp::ZERO }]);
+    world.run(shard.state.tables.commit(Vec::new(), |_| edit)).expect("committed");
+}
+
+/// The other replicas have deleted the keys of the block, so the rebuild merges nothing.
+#[test]
+fn rebuilt_block_is_not_read_when_the_drive_returns_it() {
+    let mut world = roomy();
+    let (mut shard, lost, table) = with_damaged_block(&world);
+    clear(&world, &shard);
+    heal(&world, &table);
+    for round in 0..3 {
+        assert!(lost.iter().all(|it| world.get(&shard, &name(*it)).is_none()), "round {round}");
+        assert_eq!(world.scan(&shard, 30).len(), 400 - lost.len());
+        shard = world.crash(round);
+        if round == 1 {
+            settle(&world);
+            assert!(!tables(&world).contains(&table));
+        }
+    }
+}
+
+#[test]
+fn void_block_that_was_not_rebuilt_is_read_when_the_drive_returns_it() {
+    let mut world = roomy();
+    let (shard, _, table) = with_damaged_block(&world);
+    world.run(shard.give_up_unknown(TokenRange::FULL)).expect("given up");
+    assert!(shard.unknown_ranges().is_empty());
+    heal(&world, &table);
+    assert_eq!(missing(&world, &shard), [0usize; 0]);
+    let shard = world.crash(1);
+    assert_eq!(missing(&world, &shard), [0usize; 0]);
+}
+
+#[test]
+fn partly_rebuilt_block_is_read_again_unless_another_table_may_have_lost_its_tombstones() {
+    for is_overlapped in [false, true] {
+        let mut world = roomy();
+        let (shard, lost, table) = with_damaged_block(&world);
+        let half = first_half(&shard);
+        if is_overlapped {
+            lose_other_table(&world, &shard, half);
+        }
+        world.run(shard.clear_unknown(half)).expect("cleared");
+        heal(&world, &table);
+        let expected = if is_overlapped { lost } else { Vec::new() };
+        assert_eq!(missing(&world, &shard), expected);
+        let shard = world.crash(1);
+        assert_eq!(missing(&world, &shard), expected);
+        assert_eq!(shard.unknown_ranges().len(), usize::from(is_overlapped));
+    }
+}
+
+#[test]
+fn partly_rebuilt_block_is_read_again_after_a_single_error() {
+    let world = roomy();
+    let (shard, _, table) = flushed(&world);
+    world.disk.flip_bit(&table, 8 * 9000);
+    assert!(try_scan(&world, &shard).1.is_err());
+    heal(&world, &table);
+    let half = first_half(&shard);
+    lose_other_table(&world, &shard, half);
+    world.run(shard.clear_unknown(half)).expect("cleared");
+    assert_eq!(missing(&world, &shard), [0usize; 0]);
+}
+
+#[test]
+fn deleted_key_stays_deleted_if_its_value_and_its_tombstone_were_damaged() {
+    let world = roomy();
+    let (shard, lost, older) = with_damaged_block(&world);
+    let half = first_half(&shard);
+    let key =
+        lost.iter().map(|it| name(*it)).find(|it| half.contains(token_of(it))).expect("a key");
+    world.write(&shard, &key, None, 0);
+    world.run(shard.flush()).expect("a flush");
+    let newer = tables(&world).into_iter().find(|it| *it != older).expect("a second table");
+    world.disk.flip_bit(&newer, 200);
+    assert!(try_get(&world, &shard, &key).is_err());
+    world.run(shard.clear_unknown(half)).expect("cleared");
+    heal(&world, &older);
+    assert!(matches!(try_get(&world, &shard, &key), Err(Error::Corrupt { .. })));
+    clear(&world, &shard);
+    assert_eq!(world.get(&shard, &key), None);
 }
 
 /// A closed store whose only table lacks its footer.

@@ -222,9 +222,9 @@ impl Rebuild {
         let Some(range) = unknown.iter().find_map(first_run) else { return };
         let (shard, id) = (cx.store.clone(), cx.network.next_id());
         self.clearing = Some(id);
-        cx.spawn(
-            async move { Done::RebuildCleared { id, cleared: shard.clear_unknown(range).await } },
-        );
+        cx.spawn(async move {
+            Done::RebuildCleared { id, cleared: shard.give_up_unknown(range).await }
+        });
     }
 
     fn request_page<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
@@ -348,10 +348,11 @@ impl Rebuild {
         filling.session.merging = true;
         let (shard, range, blocks) = (cx.store.clone(), filling.range, filling.blocks.clone());
         cx.spawn(async move {
-            // The pages may have relied on a block that was found damaged afterwards.
-            let cleared = match shard.damaged_blocks(range).iter().all(|it| blocks.contains(it)) {
+            // The pages may have relied on a block that was found damaged afterwards, or have missed one that a
+            // compaction could read.
+            let cleared = match shard.damaged_blocks(range) == blocks {
                 true => shard.clear_unknown(range).await,
-                false => Err(Error::Busy { what: "more damage was found during the rebuild" }),
+                false => Err(Error::Busy { what: "the damage has changed during the rebuild" }),
             };
             Done::RebuildCleared { id, cleared }
         });

@@ -8,7 +8,7 @@ use annulus_net::wire::operation::{Delete, Operation as Request, Put};
 use annulus_net::wire::request::Refusal;
 
 use crate::context::Context;
-use crate::metadata::namespaces::{Availability, Namespace, QuorumRule};
+use crate::metadata::namespaces::{Availability, Mode, Namespace, QuorumRule};
 
 /// The total, primary and durable consistency levels of a request.
 #[inline]
@@ -70,6 +70,17 @@ pub(super) fn defaults<D: Disk, R: Runtime>(
         r: rule.replicas_needed(namespace.r, copies),
         sloppy: namespace.availability == Availability::Ap,
         synced: cx.store.durability_window_ms() == 0,
+    }
+}
+
+/// Whether the request is a write whose coordinator must be able to read its own record of the key. A proposer of a
+/// linearizable key is chosen by other rules.
+#[inline]
+pub(super) fn reads_first(mode: Mode, request: &Request<'_>) -> bool {
+    match mode {
+        Mode::Lww => is_conditional(request),
+        Mode::Siblings => !matches!(request, Request::Get(_)),
+        Mode::Linearizable => false,
     }
 }
 

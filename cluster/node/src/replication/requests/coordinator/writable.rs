@@ -1,5 +1,5 @@
 //! Keeps requests that append to the log away from replicas that cannot store data, such as those with a full disk,
-//! and from replicas with a slow disk.
+//! from replicas with a slow disk, and from those that cannot read a key that the write depends on.
 //!
 //! A coordinator or proposer appends a write to its own log first, so the request fails or waits there although the other
 //! replicas could store it. A linearizable get may have to propose too. Other gets are not forwarded to such a replica
@@ -24,10 +24,11 @@ use annulus_net::wire::status::Status;
 use super::PlacedRequest;
 use crate::context::Context;
 use crate::health::abilities::{
-    ANSWERS, Abilities, HAS_SPACE, PRESENT, STAMPS, STORES, STORES_PROMPTLY, TAKES_FORWARDS, TIMELY,
+    ANSWERS, Abilities, COMPLETE, HAS_SPACE, INTACT, PRESENT, STAMPS, STORES, STORES_PROMPTLY,
+    TAKES_FORWARDS, TIMELY,
 };
 use crate::metadata::namespaces::Mode;
-use crate::replication::requests::levels::{defaults, is_conditional, requirement_of};
+use crate::replication::requests::levels::{defaults, is_conditional, reads_first, requirement_of};
 use crate::timeouts::{HEDGE_NANOS_MAX, HEDGE_NANOS_MIN, NO_SPACE_RETRY_MS};
 
 /// The format version from which on the fault of a drive diverts only the writes of its own keys.
@@ -69,6 +70,12 @@ pub(super) fn plan_request<D: Disk, R: Runtime>(
         Request::Put(_) if !cx.all_can(HAS_SPACE) => check_space(cx, placed)?,
         _ => {}
     }
+    if reads_first(namespace.mode, request)
+        && cx.store.is_unknown(request.token())
+        && let Some(node) = intact_replica(cx, placed, planned)
+    {
+        return Ok(Plan::Forward(node));
+    }
     let needs_own_log = match routing {
         Routing::OrderedWrite => true,
         _ => {
@@ -98,6 +105,23 @@ pub(super) fn plan_request<D: Disk, R: Runtime>(
     } else {
         plan
     })
+}
+
+/// The first near replica that reports no damage. It does not forward the write again, and evaluates all conditions of the key.
+#[cold]
+fn intact_replica<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    placed: &PlacedRequest<'_>,
+    planned: PlanRequest<'_>,
+) -> Option<NodeId> {
+    let (topology, token) = (placed.topology, placed.request.token());
+    let needed = TAKES_FORWARDS | ANSWERS | STORES | STAMPS | COMPLETE | INTACT;
+    let accepts = |node| topology.is_near(node) && cx.can(node, needed, Some(token));
+    let planned = PlanRequest { routing: Routing::OrderedWrite, is_fit: false, ..planned };
+    match plan(topology, cx.health(), cx.now, planned, accepts) {
+        Plan::Forward(node) => Some(node),
+        Plan::Here | Plan::Unavailable => None,
+    }
 }
 
 #[inline]

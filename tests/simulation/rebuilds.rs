@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use annulus_engine::model::NamespaceId;
 use annulus_engine::sim::{Fault, Op, Rule};
-use annulus_net::wire::fields::Level;
+use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_tests::calls::{PlannedCall, Verb};
 use annulus_tests::cluster::{ClusterOptions, DriveEvent, LWW, REGISTERS, SIBLINGS, SimCluster};
 
@@ -17,14 +17,27 @@ fn start_uncached(namespace: NamespaceId) -> SimCluster {
     start(&ClusterOptions { has_cache: false, ..options(1, 3, namespace) })
 }
 
+fn tables(cluster: &SimCluster, node: u32) -> Vec<PathBuf> {
+    let files = cluster.disk(node, 0).files().into_iter().map(|it| it.0);
+    files.filter(|it| it.extension().is_some_and(|it| it == "sst")).collect()
+}
+
 /// Flushes all nodes, and returns the new table of node 0.
 fn flush(cluster: &mut SimCluster) -> PathBuf {
     cluster.drive(3 * SECOND);
-    let old = cluster.disk(0, 0).files();
+    let old = tables(cluster, 0);
     cluster.flush_all();
     cluster.drive(3 * SECOND);
-    let mut new = cluster.disk(0, 0).files().into_iter().filter(|it| !old.contains(it));
-    new.find(|it| it.0.extension().is_some_and(|it| it == "sst")).expect("a table").0
+    tables(cluster, 0).into_iter().find(|it| !old.contains(it)).expect("a table")
+}
+
+/// Flushes one node, and damages the first block of its newest table.
+fn flush_and_damage(cluster: &mut SimCluster, node: u32) {
+    cluster.drive(SECOND);
+    cluster.flush(node, 0);
+    cluster.drive(SECOND);
+    let table = tables(cluster, node).into_iter().max().expect("a table");
+    cluster.disk(node, 0).flip_bit(&table, 200);
 }
 
 fn call(cluster: &mut SimCluster, namespace: NamespaceId, verb: Verb, level: Level) {
@@ -43,10 +56,7 @@ fn is_damaged(cluster: &SimCluster, node: u32) -> bool {
 /// Kills a node, and destroys all its tables.
 fn destroy_tables(cluster: &mut SimCluster, node: u32) {
     cluster.kill(node);
-    let disk = cluster.disk(node, 0);
-    let tables =
-        disk.files().into_iter().filter(|it| it.0.extension().is_some_and(|it| it == "sst"));
-    tables.for_each(|(path, _)| disk.truncate(&path, 10));
+    tables(cluster, node).iter().for_each(|path| cluster.disk(node, 0).truncate(path, 10));
 }
 
 fn violations(cluster: &mut SimCluster) -> Vec<String> {
@@ -186,21 +196,13 @@ fn failing_replica_does_not_prevent_a_rebuild_from_a_complete_one() {
             partition_bits: 1,
             ..options(1, 3, LWW)
         });
-        let tables = |cluster: &SimCluster| -> Vec<PathBuf> {
-            let files = cluster.disk(1, 0).files().into_iter().map(|it| it.0);
-            files.filter(|it| it.extension().is_some_and(|it| it == "sst")).collect()
-        };
         write(&mut cluster, 0, 1..20, put(LWW));
         let own = flush(&mut cluster);
-        let older = tables(&cluster).remove(0);
+        let older = tables(&cluster, 1).remove(0);
         let rule = Rule::nth(Op::Read, 1, fault).on(&older.to_string_lossy());
         cluster.inject_disk_fault(1, 0, rule.forever());
         write(&mut cluster, 0, 0..1, put(LWW));
-        cluster.drive(SECOND);
-        cluster.flush(1, 0);
-        cluster.drive(SECOND);
-        let newer = tables(&cluster).into_iter().find(|it| *it != older).unwrap();
-        cluster.disk(1, 0).flip_bit(&newer, 200);
+        flush_and_damage(&mut cluster, 1);
         cluster.begin_calls(1, vec![PlannedCall { verb: Verb::Get, ..put(LWW) }]);
         cluster.drive(3 * SECOND);
         assert!(!cluster.shard(1, 0).unknown_ranges().is_empty());
@@ -505,4 +507,79 @@ fn records_survive_a_damaged_block_that_was_readable_during_its_rebuild() {
         assert!(found.is_empty(), "{namespace:?}, cache {has_cache}: {found:#?}");
         check(&mut cluster, options);
     }
+}
+
+/// The other replicas have the key in memory. They cannot read their tables, so the rebuild does not end.
+#[test]
+fn write_that_reads_a_damaged_key_runs_on_another_replica() {
+    for (namespace, verb) in [(SIBLINGS, Verb::Put), (LWW, Verb::PutIfAbsent)] {
+        let options =
+            ClusterOptions { has_cache: false, partition_bits: 0, ..options(1, 3, namespace) };
+        let mut cluster = start(&options);
+        write(&mut cluster, 0, 1..KEYS, put(namespace));
+        flush(&mut cluster);
+        for node in [1, 2] {
+            let rule = Rule::nth(Op::Read, 1, Fault::NoDescriptor).on(".sst");
+            cluster.inject_disk_fault(node, 0, rule.forever());
+        }
+        let first = if namespace == LWW { Verb::Delete } else { Verb::Put };
+        write(&mut cluster, 0, 0..1, PlannedCall { verb: first, ..put(namespace) });
+        flush_and_damage(&mut cluster, 0);
+        call(&mut cluster, namespace, Verb::Get, Level::Count(1));
+        wait(&mut cluster, "the damage is found", |it| is_damaged(it, 0) && it.are_clients_idle());
+        write(&mut cluster, 0, 0..1, PlannedCall { verb, ..put(namespace) });
+        assert!(is_damaged(&cluster, 0));
+        check(&mut cluster, options);
+    }
+}
+
+#[test]
+fn damaged_hint_is_not_given_up_while_another_fallback_is_down() {
+    damage_one_of_two_hints(false);
+}
+
+#[test]
+fn damaged_hint_is_not_given_up_while_its_coordinator_is_cut_off_from_the_replicas() {
+    damage_one_of_two_hints(true);
+}
+
+/// Two fallbacks have the only copies of a write. One restarts with a damaged block, and the other cannot deliver its hint yet.
+fn damage_one_of_two_hints(is_other_coordinator: bool) {
+    let options = ClusterOptions { has_cache: false, partition_bits: 0, ..options(1, 5, LWW) };
+    let mut cluster = start(&options);
+    write(&mut cluster, 0, 1..2, put(LWW));
+    cluster.drive(SECOND);
+    cluster.flush_all();
+    cluster.drive(3 * SECOND);
+    let partition = LWW.placement_group().range().first.partition(cluster.partitioning().bits);
+    let (replicas, fallbacks): (Vec<u32>, Vec<u32>) =
+        (0..5).partition(|it| cluster.shard(*it, 0).partition_records(partition) > 0);
+    let [damaged, other] = fallbacks[..] else { panic!("{fallbacks:?}") };
+    replicas.iter().for_each(|it| cluster.kill(*it));
+    cluster.drive(5 * SECOND);
+    let sloppy = PlannedCall { primary: Level::None, flags: OperationFlags::SLOPPY, ..put(LWW) };
+    write(&mut cluster, if is_other_coordinator { other } else { damaged }, 0..1, sloppy);
+    if is_other_coordinator {
+        for replica in &replicas {
+            cluster.network().cut(other, *replica);
+            cluster.network().cut(*replica, other);
+        }
+    } else {
+        cluster.kill(other);
+    }
+    flush_and_damage(&mut cluster, damaged);
+    cluster.kill(damaged);
+    replicas.iter().chain([&damaged]).for_each(|it| cluster.start(*it));
+    wait(&mut cluster, "the damage is found", |it| it.is_up(damaged) && is_damaged(it, damaged));
+    cluster.drive(20 * SECOND);
+    let now = cluster.now();
+    cluster.network().heal(now);
+    cluster.start(other);
+    cluster.drive(20 * SECOND);
+    assert!(!is_damaged(&cluster, damaged));
+    call(&mut cluster, LWW, Verb::Get, Level::All);
+    wait(&mut cluster, "the read ends", SimCluster::are_clients_idle);
+    let read = events(&cluster, LWW).last().unwrap();
+    assert!(read.reading().is_some_and(|it| !it.values.is_empty()), "{read:?}");
+    check(&mut cluster, options);
 }

@@ -278,13 +278,14 @@ impl Tracking {
         }
     }
 
-    /// Whether the partition is announced to the node: to replicas by all nodes, to fallback replicas by
-    /// replicas, and to every node that coordinated a write in it, so that it finds out which were not lost.
+    /// Whether the partition is announced to the node: to its replicas, to every node that coordinated a write in it, so
+    /// that it finds out which were not lost, and to every node that has announced it here. A fallback replica thus learns
+    /// what the replicas have, and which of its hints their coordinator still has.
     fn is_recipient(&self, to: PeerShard, partition: PartitionId) -> bool {
         let Some(local) = self.local(partition) else { return false };
         self.peer_shard(to.node, partition) == Some(to)
             && (local.holders.contains(&to.node)
-                || (local.holders.contains(&self.own) && self.entry(to.node, partition).is_some())
+                || self.entry(to.node, partition).is_some()
                 || local.announced.seen.last(origin_of(to.node)) > 0)
     }
 

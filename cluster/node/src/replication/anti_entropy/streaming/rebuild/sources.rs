@@ -174,10 +174,13 @@ impl Incident {
         if here.is_empty() {
             return true;
         }
-        let mut replicas = cx.network.topology.holders(partition);
+        let topology = &cx.network.topology;
+        let mut replicas = topology.holders(partition);
         replicas.retain(|it| !is_replaced(&cx.schema, *it));
+        // A node that has not announced anything may have hints too.
+        let members = topology.nodes().iter().map(|node| node.id);
         let all: Vec<NodeId> =
-            replicas.iter().copied().chain(tracking.fallbacks(partition)).collect();
+            members.filter(|it| *it != topology.own() && !is_replaced(&cx.schema, *it)).collect();
         let Some(elsewhere) = tracking.seen_by(&all, partition, self.found_at) else {
             return false;
         };

@@ -59,7 +59,7 @@ impl<'h> KeyFaults<'h> {
             placement.may_be_replica(key, node, at)
                 || writes.filter_map(Event::receipt).any(has_hint)
         };
-        // Damage alone excuses nothing, because the replica must refuse reads until it has the records again.
+        // Damage alone is no loss of a replica, which must refuse reads until it has the records again.
         let has_other_loss = |node, at| {
             history.marks.iter().any(|mark| {
                 loser(mark).is_some_and(|it| it != node && may_hold(it, mark.time()))
@@ -71,7 +71,7 @@ impl<'h> KeyFaults<'h> {
                 Mark::ShardsLost { .. } | Mark::Damaged { .. } if loser(mark).is_none() => {
                     return None;
                 }
-                Mark::Damaged { node, at, .. } if !has_other_loss(node, at) => return None,
+                Mark::Damaged { node, at, .. } if !has_other_loss(node, at) => *mark,
                 Mark::ShardsLost { node, at, .. } | Mark::Damaged { node, at, .. } => {
                     Mark::DiskLost { node, at }
                 }
@@ -110,6 +110,8 @@ impl<'h> KeyFaults<'h> {
                 Mark::Crashed { .. } if is_within(window_nanos) => losses.crashed |= node,
                 Mark::Crashed { .. } => losses.crashed |= node & losses.cached,
                 Mark::DiskLost { .. } => losses.emptied |= node,
+                // No other node was required to have the write.
+                Mark::Damaged { .. } if is_origin && receipt.acks == 1 => losses.emptied |= node,
                 Mark::RolledBack { .. } => losses.rolled_back |= node,
                 Mark::Rebuilt { .. } | Mark::Left { .. }
                     if acked + window_nanos < at && losses.copies(receipt).replicas > 0 =>

@@ -446,3 +446,26 @@ fn replacement_becomes_complete_while_a_linearizable_key_is_written() {
         check(&mut cluster, options);
     }
 }
+
+/// A node that cannot forward a write coordinates it as a fallback replica. It counted its own copy at the level `each`.
+#[test]
+fn level_each_counts_only_replicas_if_the_coordinator_is_none() {
+    for seed in SEEDS {
+        let options = options(seed, 4, LWW);
+        let mut cluster = start(&options);
+        (1..4).for_each(|node| cluster.kill(node));
+        cluster.drive(200 * MS);
+        // The calls arrive after the link is up, but before the first message on it.
+        cluster.network().slow_down(1, 0, MS / 2);
+        cluster.start(1);
+        cluster.drive(15 * MS);
+        for key in 0..KEYS {
+            cluster.begin_calls(
+                0,
+                vec![PlannedCall { key, level: Level::Each, deadline_ms: 5_000, ..put(LWW) }],
+            );
+        }
+        wait(&mut cluster, "the writes end", SimCluster::are_clients_idle);
+        check(&mut cluster, options);
+    }
+}

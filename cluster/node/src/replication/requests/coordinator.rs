@@ -418,7 +418,11 @@ impl Replication {
         } = *placed;
         let needed = |replicas: &[NodeId]| {
             let copies = u8::try_from(replicas.len()).unwrap_or(u8::MAX);
-            requirement_of(&defaults(cx, namespace, copies), request)
+            requirement_of(&defaults(cx, namespace, copies), request).map(|it| match scope {
+                // The coordinator may be a fallback replica itself.
+                Scope::Each => Requirement { primary: it.needed(), ..it },
+                Scope::All | Scope::Own => it,
+            })
         };
         let sets = ReplicaSets::new(topology, replicas, scope, entry);
         let requirement = match needed(sets.first()) {

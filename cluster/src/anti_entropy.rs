@@ -482,6 +482,7 @@ impl Tracking {
         for peer in peers {
             self.peers.entry(peer).or_default();
         }
+        self.forget_removed_handover();
         let last = holders.iter().rev().find_map(|(it, _)| self.index_of(*it));
         let end = self.used_end.max(last.map_or(0, |at| at + 1));
         let mut holders = holders.into_iter().peekable();

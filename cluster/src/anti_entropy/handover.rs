@@ -344,6 +344,11 @@ impl Tracking {
         self.handovers.received = sent.or(self.handovers.received.filter(|it| it.node != node));
     }
 
+    /// A removed node stops with a handover that names the topology without it, which may arrive before that topology.
+    pub(super) fn forget_removed_handover(&mut self) {
+        self.handovers.received.take_if(|it| !self.shared.members.contains_key(&it.node));
+    }
+
     /// Raises the promise of the stopped node to the clock up to which all members have vouched.
     pub(super) fn extend_promise(&mut self, replica: &impl Replica) {
         self.handovers.is_welcome_due = false;

@@ -129,6 +129,10 @@ impl ClusterScenario {
         if self.restore_points > 0 {
             cluster.archive();
         }
+        // A rebuild depends on the faults that the other replicas report.
+        if self.flushes > 0 {
+            cluster.monitor_nodes();
+        }
         for chapter in 0..self.chapters {
             if chapter > 0 {
                 self.await_complete_replicas(cluster)?;

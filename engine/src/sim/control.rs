@@ -208,7 +208,9 @@ impl SimDisk {
     /// Flips one bit of the file, counted from its start.
     pub fn flip_bit(&self, path: &Path, bit: u64) {
         let (byte, mask) = (to_usize(bit / 8), 1u8 << (bit % 8));
-        self.damage(path, |bytes| bytes[byte] ^= mask);
+        assert!(byte < self.inode(path).borrow().live.len(), "the bit is in the file");
+        // The durable copy may be shorter.
+        self.damage(path, |bytes| bytes.get_mut(byte).into_iter().for_each(|it| *it ^= mask));
     }
 
     /// Replaces bytes of the file in place; it does not grow.

@@ -237,8 +237,6 @@ impl SimCluster {
         // Small tables consist mostly of padding.
         let bytes = (*size).min([200, 2_000, u64::MAX][rng.index(3)]);
         disk.flip_bit(path, rng.below(bytes * 8));
-        // A rebuild depends on the faults that the other replicas report.
-        self.monitor_nodes();
         self.start_repair(node, true);
     }
 

@@ -8,8 +8,9 @@ use annulus_cluster::internal::{ANNOUNCE_NANOS, ANNOUNCE_NANOS_MAX, HEARTBEAT_NA
 
 /// Interval of the checks for requests that are out of time, or whose replica has become silent.
 pub(crate) const SWEEP_NANOS: u64 = 5_000_000;
-/// How long a request is kept after its deadline: its reply may be on the way.
-pub(crate) const FORWARD_GRACE_NANOS: u64 = 50_000_000;
+/// How long a request is kept after its deadline: its reply may be on the way. The sweep that ends it must come within
+/// the 50 ms that clients are promised.
+pub(crate) const FORWARD_GRACE_NANOS: u64 = 50_000_000 - SWEEP_NANOS;
 /// A request that waits for room begins only while it has a quarter of its time left, or this much. A write that began
 /// at its deadline would end with an unknown outcome.
 pub(crate) const RESERVE_NANOS_MAX: u64 = 250_000_000;

@@ -191,7 +191,10 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                             self.note_damage(error);
                         }
                         match loaded {
-                            Err(Error::Corrupt { .. }) if damage != Damage::Fail => {}
+                            Err(error @ Error::Corrupt { .. }) if damage == Damage::Skip => {
+                                self.note_skipped(&error);
+                            }
+                            Err(Error::Corrupt { .. }) if damage == Damage::Ignore => {}
                             loaded => loaded?,
                         }
                     }

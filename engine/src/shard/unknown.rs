@@ -30,10 +30,12 @@ use super::Shard;
 pub(crate) struct Damaged {
     table: TableId,
     offset: u64,
-    /// Tokens that it may contain and that have not been cleared.
+    /// Tokens that it may contain.
+    tokens: TokenRange,
+    /// Those of them that have not been cleared.
     left: Ranges,
-    /// Otherwise the error was transient, and a rebuild has read the block.
-    has_failed_again: bool,
+    /// Whether a rebuild could not read it, and so has not deleted its obsolete records.
+    was_skipped: bool,
 }
 
 /// Why a range is no longer unknown.
@@ -118,7 +120,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let mut damaged = state.damaged.borrow().clone();
         damaged.retain(|it| self.is_live(it) && it.left.overlaps(&range));
         let mut condemned = match clearance {
-            Clearance::Rebuilt => self.overlapping_damage(&damaged, range),
+            Clearance::Rebuilt => self.overlapping_damage(range),
             Clearance::GivenUp => Vec::new(),
         };
         let may_be_obsolete = !condemned.is_empty();
@@ -195,27 +197,21 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         Ok(())
     }
 
-    /// The blocks of `damaged` that the rebuild could not read, and that share a token of `range` with the damage of another
-    /// table, which may contain the tombstones of their records. Other blocks may be read until they are void: their
-    /// remaining records may exist nowhere else.
-    fn overlapping_damage(&self, damaged: &[Damaged], range: TokenRange) -> Vec<(TableId, u64)> {
-        let set = self.state.tables.current();
+    /// The blocks that a rebuild has skipped, and that share a token of `range` with the damage of another table, which may
+    /// contain the tombstones of their records. Other blocks may be read until they are void: their remaining records may
+    /// exist nowhere else.
+    fn overlapping_damage(&self, range: TokenRange) -> Vec<(TableId, u64)> {
+        let (set, damaged) = (self.state.tables.current(), self.state.damaged.borrow());
+        let live = || damaged.iter().filter(|it| self.is_live(it));
         let overlaps_other = |block: &&Damaged| {
-            block.left.within(&range).any(|part| {
-                damaged.iter().any(|it| it.table != block.table && it.left.overlaps(&part))
-                    || set
-                        .layout()
-                        .lost
-                        .iter()
-                        .any(|it| it.table != block.table && it.range.overlaps(&part))
+            let lost = set.layout().lost.iter().map(|it| (it.table, it.range));
+            // Three ranges have a common token if each two of them do.
+            live().map(|it| (it.table, it.tokens)).chain(lost).any(|(table, tokens)| {
+                table != block.table && tokens.overlaps(&block.tokens) && tokens.overlaps(&range)
             })
         };
-        damaged
-            .iter()
-            .filter(|it| it.has_failed_again)
-            .filter(overlaps_other)
-            .map(Damaged::block)
-            .collect()
+        let skipped = live().filter(|it| it.was_skipped && it.tokens.overlaps(&range));
+        skipped.filter(overlaps_other).map(Damaged::block).collect()
     }
 
     /// Compaction removes the table if the error was transient.
@@ -225,24 +221,32 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
 
     /// Records a damaged block. Returns whether it is new.
     pub(super) fn note_damage(&self, error: &Error) -> bool {
-        let Error::Corrupt { path, offset, .. } = error else { return false };
-        let name = path.file_name().and_then(|name| name.to_str());
-        let Some(table) = name.and_then(TableId::from_file_name) else { return false };
+        let Some((table, offset)) = block_of(error) else { return false };
         let set = self.state.tables.current();
         let Some(live) = set.table(table) else { return false };
-        let Some(tokens) = live.tokens_at(*offset) else { return false };
+        let Some(tokens) = live.tokens_at(offset) else { return false };
         let mut damaged = self.state.damaged.borrow_mut();
-        if let Some(known) = damaged.iter_mut().find(|it| it.block() == (table, *offset)) {
-            known.has_failed_again = true;
-            return false;
-        }
-        if set.layout().is_voided(table, error) {
+        let known = |known: &Damaged| known.block() == (table, offset);
+        if damaged.iter().any(known) || set.layout().is_voided(table, error) {
             return false;
         }
         damaged.retain(|damaged| set.table(damaged.table).is_some());
-        let left = Ranges::of(tokens);
-        damaged.push(Damaged { table, offset: *offset, left, has_failed_again: false });
+        damaged.push(Damaged {
+            table,
+            offset,
+            tokens,
+            left: Ranges::of(tokens),
+            was_skipped: false,
+        });
         true
+    }
+
+    /// Records that the scan of a rebuild has continued without a damaged block.
+    pub(super) fn note_skipped(&self, error: &Error) {
+        let (mut damaged, block) = (self.state.damaged.borrow_mut(), block_of(error));
+        if let Some(known) = damaged.iter_mut().find(|it| Some(it.block()) == block) {
+            known.was_skipped = true;
+        }
     }
 
     /// Returns an error if a record of the token that was lost with its table could be newer than
@@ -294,6 +298,12 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let path = path.with_file_name(quarantine_name(lost.table));
         Error::corrupt(path, 0, "the table was damaged and quarantined; its records are missing")
     }
+}
+
+/// The table and the offset that a checksum error names.
+fn block_of(error: &Error) -> Option<(TableId, u64)> {
+    let Error::Corrupt { path, offset, .. } = error else { return None };
+    Some((TableId::from_file_name(path.file_name()?.to_str()?)?, *offset))
 }
 
 /// The lost ranges outside of a range.

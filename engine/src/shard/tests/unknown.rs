@@ -158,7 +158,14 @@ fn with_damaged_block(world: &World) -> (TestShard, Vec<usize>, PathBuf) {
     world.disk.flip_bit(&table, 8 * 9000);
     let lost = missing(world, &shard);
     assert!(lost.len() > 2, "{lost:?}");
+    scan_as_rebuild(world, &shard);
     (shard, lost, table)
+}
+
+fn scan_as_rebuild(world: &World, shard: &TestShard) {
+    let (range, newer_than) = (TokenRange::FULL, Timestamp::ZERO);
+    let request = ScanRequest { range, after: None, namespace: None, newer_than };
+    world.run(shard.scan_readable(&request, &mut |_| true)).expect("damage is skipped");
 }
 
 fn heal(world: &World, table: &Path) {
@@ -227,12 +234,13 @@ fn partly_rebuilt_block_is_read_again_unless_another_table_may_have_lost_its_tom
 }
 
 #[test]
-fn partly_rebuilt_block_is_read_again_after_a_single_error() {
+fn partly_rebuilt_block_is_read_again_if_the_rebuild_could_read_it() {
     let world = roomy();
     let (shard, _, table) = flushed(&world);
     world.disk.flip_bit(&table, 8 * 9000);
-    assert!(try_scan(&world, &shard).1.is_err());
+    assert!(missing(&world, &shard).len() > 1);
     heal(&world, &table);
+    scan_as_rebuild(&world, &shard);
     let half = first_half(&shard);
     lose_other_table(&world, &shard, half);
     world.run(shard.clear_unknown(half)).expect("cleared");
@@ -241,21 +249,26 @@ fn partly_rebuilt_block_is_read_again_after_a_single_error() {
 
 #[test]
 fn deleted_key_stays_deleted_if_its_value_and_its_tombstone_were_damaged() {
-    let world = roomy();
-    let (shard, lost, older) = with_damaged_block(&world);
-    let half = first_half(&shard);
-    let key =
-        lost.iter().map(|it| name(*it)).find(|it| half.contains(token_of(it))).expect("a key");
-    world.write(&shard, &key, None, 0);
-    world.run(shard.flush()).expect("a flush");
-    let newer = tables(&world).into_iter().find(|it| *it != older).expect("a second table");
-    world.disk.flip_bit(&newer, 200);
-    assert!(try_get(&world, &shard, &key).is_err());
-    world.run(shard.clear_unknown(half)).expect("cleared");
-    heal(&world, &older);
-    assert!(matches!(try_get(&world, &shard, &key), Err(Error::Corrupt { .. })));
-    clear(&world, &shard);
-    assert_eq!(world.get(&shard, &key), None);
+    for was_rebuilt_before in [false, true] {
+        let world = roomy();
+        let (shard, lost, older) = with_damaged_block(&world);
+        let half = first_half(&shard);
+        if was_rebuilt_before {
+            world.run(shard.clear_unknown(half)).expect("cleared");
+        }
+        let mut keys = lost.iter().map(|it| name(*it));
+        let key = keys.find(|it| half.contains(token_of(it))).expect("a key");
+        world.write(&shard, &key, None, 0);
+        world.run(shard.flush()).expect("a flush");
+        let newer = tables(&world).into_iter().find(|it| *it != older).expect("a new table");
+        world.disk.flip_bit(&newer, 200);
+        scan_as_rebuild(&world, &shard);
+        world.run(shard.clear_unknown(half)).expect("cleared");
+        heal(&world, &older);
+        assert!(matches!(try_get(&world, &shard, &key), Err(Error::Corrupt { .. })));
+        clear(&world, &shard);
+        assert_eq!(world.get(&shard, &key), None);
+    }
 }
 
 /// A closed store whose only table lacks its footer.

@@ -54,7 +54,7 @@ use crate::replication::requests::admit::{self, DataRequest, Verdict};
 use crate::replication::requests::coordinator::current::ReadSet;
 use crate::replication::requests::gate::Obstacle;
 use crate::replication::requests::levels::{
-    defaults, is_conditional, needs_others, requirement_of, scope_of,
+    defaults, is_conditional, needs_others, requirement_in, scope_of,
 };
 use crate::replication::requests::linearizable::{derived, single};
 
@@ -134,7 +134,7 @@ fn needs_peer<D: Disk, R: Runtime>(cx: &Context<D, R>, placed: &PlacedRequest<'_
     let PlacedRequest { request, namespace, topology, replicas, scope, entry, .. } = *placed;
     let copies = u8::try_from(ReplicaSets::new(topology, replicas, scope, entry).first().len())
         .unwrap_or(u8::MAX);
-    requirement_of(&defaults(cx, namespace, copies), request)
+    requirement_in(scope, &defaults(cx, namespace, copies), request)
         .is_ok_and(|it| it.needed() > 1 || (namespace.mode == Mode::Linearizable && copies > 1))
 }
 
@@ -418,11 +418,7 @@ impl Replication {
         } = *placed;
         let needed = |replicas: &[NodeId]| {
             let copies = u8::try_from(replicas.len()).unwrap_or(u8::MAX);
-            requirement_of(&defaults(cx, namespace, copies), request).map(|it| match scope {
-                // The coordinator may be a fallback replica itself.
-                Scope::Each => Requirement { primary: it.needed(), ..it },
-                Scope::All | Scope::Own => it,
-            })
+            requirement_in(scope, &defaults(cx, namespace, copies), request)
         };
         let sets = ReplicaSets::new(topology, replicas, scope, entry);
         let requirement = match needed(sets.first()) {

@@ -31,12 +31,13 @@ pub(super) fn scope_of(namespace: &Namespace, request: &Request<'_>) -> Scope {
     Scope::of(if level == Level::Default { default.into() } else { level })
 }
 
-/// How many of the replicas must acknowledge the request.
-pub(super) fn requirement_of(
+/// How many of the replicas of one set must acknowledge the request.
+pub(super) fn requirement_in(
+    scope: Scope,
     defaults: &Defaults,
     request: &Request<'_>,
 ) -> Result<Requirement, Refusal> {
-    match request {
+    let requirement = match request {
         Request::Get(get) => Requirement::read(defaults, get.level, get.primary, get.flags),
         Request::Put(put) => {
             let it = &put.options;
@@ -46,7 +47,12 @@ pub(super) fn requirement_of(
             let it = &delete.options;
             Requirement::write(defaults, it.level, it.primary, it.durable, it.flags)
         }
-    }
+    }?;
+    Ok(match scope {
+        // No fallback replica counts, not even the coordinator.
+        Scope::Each => Requirement { primary: requirement.needed(), sloppy: false, ..requirement },
+        Scope::All | Scope::Own => requirement,
+    })
 }
 
 /// Whether the request needs more than the immediate reply of a single replica.

@@ -28,7 +28,7 @@ use crate::health::abilities::{
     TAKES_FORWARDS, TIMELY,
 };
 use crate::metadata::namespaces::Mode;
-use crate::replication::requests::levels::{defaults, is_conditional, reads_first, requirement_of};
+use crate::replication::requests::levels::{defaults, is_conditional, reads_first, requirement_in};
 use crate::timeouts::{HEDGE_NANOS_MAX, HEDGE_NANOS_MIN, NO_SPACE_RETRY_MS};
 
 /// The format version from which on the fault of a drive diverts only the writes of its own keys.
@@ -222,7 +222,7 @@ fn check_space<D: Disk, R: Runtime>(
     for set in ReplicaSets::new(topology, replicas, scope, entry).iter() {
         let copies = u8::try_from(set.len()).unwrap_or(u8::MAX);
         // An invalid consistency level is refused later.
-        let Ok(mut need) = requirement_of(&defaults(cx, namespace, copies), request) else {
+        let Ok(mut need) = requirement_in(scope, &defaults(cx, namespace, copies), request) else {
             continue;
         };
         if namespace.mode == Mode::Linearizable {

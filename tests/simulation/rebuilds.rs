@@ -543,9 +543,31 @@ fn damaged_hint_is_not_given_up_while_its_coordinator_is_cut_off_from_the_replic
     damage_one_of_two_hints(true);
 }
 
-/// Two fallbacks have the only copies of a write. One restarts with a damaged block, and the other cannot deliver its hint yet.
-fn damage_one_of_two_hints(is_other_coordinator: bool) {
-    let options = ClusterOptions { has_cache: false, partition_bits: 0, ..options(1, 5, LWW) };
+#[test]
+fn two_fallbacks_with_the_same_damaged_hint_do_not_wait_for_each_other() {
+    let (mut cluster, options, replicas, fallbacks) = with_two_hints(0);
+    for node in fallbacks {
+        flush_and_damage(&mut cluster, node);
+    }
+    for node in replicas {
+        cluster.start(node);
+    }
+    wait(&mut cluster, "the damage is found", |it| {
+        fallbacks.iter().any(|node| is_damaged(it, *node))
+    });
+    cluster.drive(20 * SECOND);
+    assert!(!fallbacks.iter().any(|node| is_damaged(&cluster, *node)));
+    check(&mut cluster, options);
+}
+
+/// Kills the replicas of key 0, and writes it through one of the two other nodes. Returns the replicas and those nodes.
+fn with_two_hints(coordinator: usize) -> (SimCluster, ClusterOptions, Vec<u32>, [u32; 2]) {
+    let options = ClusterOptions {
+        has_cache: false,
+        has_separate_drives: true,
+        partition_bits: 0,
+        ..options(1, 5, LWW)
+    };
     let mut cluster = start(&options);
     write(&mut cluster, 0, 1..2, put(LWW));
     cluster.drive(SECOND);
@@ -554,11 +576,17 @@ fn damage_one_of_two_hints(is_other_coordinator: bool) {
     let partition = LWW.placement_group().range().first.partition(cluster.partitioning().bits);
     let (replicas, fallbacks): (Vec<u32>, Vec<u32>) =
         (0..5).partition(|it| cluster.shard(*it, 0).partition_records(partition) > 0);
-    let [damaged, other] = fallbacks[..] else { panic!("{fallbacks:?}") };
     replicas.iter().for_each(|it| cluster.kill(*it));
     cluster.drive(5 * SECOND);
     let sloppy = PlannedCall { primary: Level::None, flags: OperationFlags::SLOPPY, ..put(LWW) };
-    write(&mut cluster, if is_other_coordinator { other } else { damaged }, 0..1, sloppy);
+    write(&mut cluster, fallbacks[coordinator], 0..1, sloppy);
+    (cluster, options, replicas, fallbacks.try_into().unwrap())
+}
+
+/// One fallback restarts with a damaged block, and the other cannot deliver its hint yet.
+fn damage_one_of_two_hints(is_other_coordinator: bool) {
+    let (mut cluster, options, replicas, [damaged, other]) =
+        with_two_hints(is_other_coordinator.into());
     if is_other_coordinator {
         for replica in &replicas {
             cluster.network().cut(other, *replica);

@@ -177,10 +177,14 @@ impl Incident {
         let topology = &cx.network.topology;
         let mut replicas = topology.holders(partition);
         replicas.retain(|it| !is_replaced(&cx.schema, *it));
-        // A node that has not announced anything may have hints too.
-        let members = topology.nodes().iter().map(|node| node.id);
-        let all: Vec<NodeId> =
-            members.filter(|it| *it != topology.own() && !is_replaced(&cx.schema, *it)).collect();
+        // A node that has not announced anything may have hints too. Two damaged fallbacks would wait for each other.
+        let token = partition.range(topology.partition_bits()).first;
+        let counts = |node: &NodeId| {
+            *node != topology.own()
+                && !is_replaced(&cx.schema, *node)
+                && (replicas.contains(node) || !is_damaged(cx, *node, token))
+        };
+        let all: Vec<NodeId> = topology.nodes().iter().map(|node| node.id).filter(counts).collect();
         let Some(elsewhere) = tracking.seen_by(&all, partition, self.found_at) else {
             return false;
         };

@@ -580,7 +580,7 @@ fn with_two_hints(coordinator: usize) -> (SimCluster, ClusterOptions, Vec<u32>, 
     cluster.drive(5 * SECOND);
     let sloppy = PlannedCall { primary: Level::None, flags: OperationFlags::SLOPPY, ..put(LWW) };
     write(&mut cluster, fallbacks[coordinator], 0..1, sloppy);
-    (cluster, options, replicas, fallbacks.try_into().unwrap())
+    (cluster, options, replicas, fallbacks.try_into().expect("two fallbacks"))
 }
 
 /// One fallback restarts with a damaged block, and the other cannot deliver its hint yet.
@@ -607,7 +607,7 @@ fn damage_one_of_two_hints(is_other_coordinator: bool) {
     assert!(!is_damaged(&cluster, damaged));
     call(&mut cluster, LWW, Verb::Get, Level::All);
     wait(&mut cluster, "the read ends", SimCluster::are_clients_idle);
-    let read = events(&cluster, LWW).last().unwrap();
+    let read = events(&cluster, LWW).last().expect("the read");
     assert!(read.reading().is_some_and(|it| !it.values.is_empty()), "{read:?}");
     check(&mut cluster, options);
 }

@@ -144,15 +144,17 @@ fn lost_write_is_excused_only_by_a_shard_that_can_have_held_it() {
         let is_only_copy = acks == 1 && origin_of(node) == origin;
         assert_eq!(versions::check(&history).is_empty(), is_only_copy, "node {node}, {acks} acks");
     }
-    let others = (0..5).filter(|it| origin_of(*it) != origin);
-    let pairs = others.flat_map(|damaged| (0..5).map(move |other| (damaged, other)));
+    let pairs = (0..5).flat_map(|damaged| (0..5).map(move |other| (damaged, other)));
     let excuses = pairs.filter(|&(damaged, other)| {
         let range = TokenRange { first: Token(0), last: Token(u64::MAX) };
         let earlier = Mark::DiskLost { node: other, at: history.events[0].invoked - 1 };
         history.marks = vec![earlier, Mark::Damaged { node: damaged, range, at }];
         versions::check(&history).is_empty()
     });
-    assert_eq!(excuses.count(), 2 * 2, "both nodes must be replicas");
+    let (of_coordinator, of_others): (Vec<_>, Vec<_>) =
+        excuses.partition(|(damaged, _)| origin_of(*damaged) == origin);
+    assert_eq!(of_coordinator.len(), 5, "it had the only copy");
+    assert_eq!(of_others.len(), 2 * 2, "both nodes must be replicas");
 }
 
 /// Clients retry a write that was not answered. If the retry has another idempotency key, the write is applied twice.

@@ -7,7 +7,10 @@ use annulus_engine::model::NamespaceId;
 use annulus_engine::sim::{Fault, Op, Rule};
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_tests::calls::{PlannedCall, Verb};
-use annulus_tests::cluster::{ClusterOptions, DriveEvent, LWW, REGISTERS, SIBLINGS, SimCluster};
+use annulus_tests::cluster::{
+    ClusterOptions, DriveEvent, LWW, REGISTERS, RedisOptions, SIBLINGS, SimCluster,
+};
+use annulus_tests::resp::Reply;
 
 use crate::regressions::{KEYS, SECOND, check, events, options, put, start, wait, write};
 
@@ -509,19 +512,30 @@ fn records_survive_a_damaged_block_that_was_readable_during_its_rebuild() {
     }
 }
 
-/// The other replicas have the key in memory. They cannot read their tables, so the rebuild does not end.
+/// The other nodes can read only the keys that they have in memory, so no rebuild ends.
+fn block_rebuilds(cluster: &mut SimCluster, nodes: u32, damaged: u32) {
+    for node in (0..nodes).filter(|it| *it != damaged) {
+        let rule = Rule::nth(Op::Read, 1, Fault::NoDescriptor).on(".sst");
+        cluster.inject_disk_fault(node, 0, rule.forever());
+    }
+}
+
 #[test]
 fn write_that_reads_a_damaged_key_runs_on_another_replica() {
-    for (namespace, verb) in [(SIBLINGS, Verb::Put), (LWW, Verb::PutIfAbsent)] {
-        let options =
-            ClusterOptions { has_cache: false, partition_bits: 0, ..options(1, 3, namespace) };
+    let writes =
+        [(SIBLINGS, Verb::Put, 3), (LWW, Verb::PutIfAbsent, 3), (LWW, Verb::PutIfAbsent, 2)];
+    // Two nodes are in different data centres.
+    for (namespace, verb, nodes) in writes {
+        let options = ClusterOptions {
+            has_cache: false,
+            partition_bits: 0,
+            replicas_far: (nodes == 2).into(),
+            ..options(1, nodes, namespace)
+        };
         let mut cluster = start(&options);
         write(&mut cluster, 0, 1..KEYS, put(namespace));
         flush(&mut cluster);
-        for node in [1, 2] {
-            let rule = Rule::nth(Op::Read, 1, Fault::NoDescriptor).on(".sst");
-            cluster.inject_disk_fault(node, 0, rule.forever());
-        }
+        block_rebuilds(&mut cluster, nodes, 0);
         let first = if namespace == LWW { Verb::Delete } else { Verb::Put };
         write(&mut cluster, 0, 0..1, PlannedCall { verb: first, ..put(namespace) });
         flush_and_damage(&mut cluster, 0);
@@ -531,6 +545,68 @@ fn write_that_reads_a_damaged_key_runs_on_another_replica() {
         assert!(is_damaged(&cluster, 0));
         check(&mut cluster, options);
     }
+}
+
+/// A Redis command writes through the first replica of its key, which is the damaged node in one of the rounds.
+#[test]
+fn local_write_reaches_the_data_centre_of_its_client_if_a_damaged_replica_forwards_it() {
+    for damaged in 0..4 {
+        let (entry, neighbour) = (damaged ^ 1, damaged ^ 3);
+        let mut cluster = SimCluster::new(&ClusterOptions {
+            has_cache: false,
+            partition_bits: 0,
+            replicas: 4,
+            replicas_far: 2,
+            spares: 1,
+            ..options(1, 4, LWW)
+        });
+        cluster.serve_redis(RedisOptions::default());
+        cluster.start_in_turn();
+        cluster.drive(5 * SECOND);
+        let create = r#"{"name":"redis-0","settings":{"mode":"lww","dc":{"dc":2,"far":2}}}"#;
+        cluster.change_members("ns.create", create.to_owned());
+        cluster.drive(5 * SECOND);
+        let database = cluster.schemas()[0].by_name("redis-0").expect("it was created").id;
+        let partition = database.placement_group().range().first.partition(0);
+
+        let (near, far) = (cluster.connect_redis(damaged), cluster.connect_redis(entry));
+        cluster.call_redis(far, &[vec!["SET", "older", "1"]]);
+        flush(&mut cluster);
+        block_rebuilds(&mut cluster, 4, damaged);
+        cluster.call_redis(far, &[vec!["SET", "counter", "1"]]);
+        flush_and_damage(&mut cluster, damaged);
+        cluster.call_redis(near, &[vec!["GET", "counter"]]);
+        cluster.drive(SECOND);
+        assert!(is_damaged(&cluster, damaged));
+
+        let before = cluster.shard(neighbour, 0).seen(partition);
+        (0..4).for_each(|node| cluster.network().slow_down(node, neighbour, MS / 20));
+        assert_eq!(cluster.call_redis(far, &[vec!["INCR", "counter"]]), [Reply::Integer(2)]);
+        assert!(!before.covers(&cluster.shard(neighbour, 0).seen(partition)), "node {damaged}");
+    }
+}
+
+/// The block contains several partitions, and stays unreadable until the last one is rebuilt.
+#[test]
+fn reads_avoid_a_partly_rebuilt_block() {
+    let options = ClusterOptions { has_cache: false, partition_bits: 6, ..options(1, 3, LWW) };
+    let mut cluster = start(&options);
+    write(&mut cluster, 0, 0..KEYS, put(LWW));
+    flush_and_damage(&mut cluster, 0);
+    cluster.start_repair(0, true);
+    let counters = |cluster: &SimCluster| cluster.numbers(0, 0).metrics.counters;
+    wait(&mut cluster, "a record is fetched", |it| counters(it).refilled_records > 0);
+    let cleared = counters(&cluster).ranges_refilled;
+    wait(&mut cluster, "its range is cleared", |it| counters(it).ranges_refilled > cleared);
+    assert!(is_damaged(&cluster, 0));
+
+    for key in 0..KEYS {
+        let get = PlannedCall { key, verb: Verb::Get, level: Level::ONE, ..put(LWW) };
+        cluster.begin_calls(0, vec![get]);
+    }
+    wait(&mut cluster, "the reads end", SimCluster::are_clients_idle);
+    assert!(events(&cluster, LWW)[KEYS as usize..].iter().all(|it| it.reading().is_some()));
+    check(&mut cluster, options);
 }
 
 #[test]

@@ -65,15 +65,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Whether a record of this token may be missing.
     #[must_use]
     pub fn is_unknown(&self, token: Token) -> bool {
-        self.is_in_damaged_block(token)
-            || self
-                .state
-                .tables
-                .current()
-                .layout()
-                .lost
-                .iter()
-                .any(|lost| lost.range.contains(token))
+        self.is_in_damaged_block(token) || self.is_lost(token)
     }
 
     /// Whether a damaged block may contain this token. Such a block may still be read, from the cache or because the error
@@ -83,6 +75,19 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     pub fn is_in_damaged_block(&self, token: Token) -> bool {
         let damaged = self.state.damaged.borrow();
         damaged.iter().any(|damaged| damaged.left.contains(token) && self.is_live(damaged))
+    }
+
+    /// Whether a read of this token may fail. That includes the rebuilt tokens of a block that is not void yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_be_unreadable(&self, token: Token) -> bool {
+        let damaged = self.state.damaged.borrow();
+        damaged.iter().any(|damaged| damaged.tokens.contains(token) && self.is_live(damaged))
+            || self.is_lost(token)
+    }
+
+    fn is_lost(&self, token: Token) -> bool {
+        self.state.tables.current().layout().lost.iter().any(|lost| lost.range.contains(token))
     }
 
     /// The table and the offset of each damaged block in the range.

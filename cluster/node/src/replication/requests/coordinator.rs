@@ -33,7 +33,8 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, PartitionId, Timestamp, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Mutation;
-use annulus_net::wire::operation::Operation as Request;
+use annulus_net::wire::fields::Level;
+use annulus_net::wire::operation::{Delete, Operation as Request, Put};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
@@ -89,6 +90,24 @@ struct PlacedRequest<'a> {
     entry: NodeId,
     /// How often it was forwarded.
     hops: u8,
+}
+
+impl<'a> PlacedRequest<'a> {
+    /// The request as it is forwarded to `node`, which takes this node for its entry. If neither is in the client's
+    /// data centre, only the consistency level `each` includes that data centre.
+    #[inline]
+    fn request_for(&self, node: NodeId) -> Request<'a> {
+        let PlacedRequest { topology, replicas, scope, entry, .. } = *self;
+        let mut request = *self.request;
+        if !scope.includes(topology, replicas, entry, node)
+            && !topology.is_near(entry)
+            && let Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) =
+                &mut request
+        {
+            options.level = Level::Each;
+        }
+        request
+    }
 }
 
 /// The node that has forwarded the request, or else this node.
@@ -356,6 +375,7 @@ impl Replication {
 
             // 4. Run it there, or here by consensus or by quorums.
             Ok(Plan::Forward(node)) => {
+                let request = &placed.request_for(node);
                 self.send_to(cx, target, Route { node, partition }, deadline, hops, request)
             }
             Ok(Plan::Here) if !has_room => return Err(Blocked::no_room(target)),
@@ -465,7 +485,7 @@ impl Replication {
                 if alone
                     && get.max_staleness_ms == 0
                     && !cx.lacks_data_of(partition, get.namespace)
-                    && !(replicas.len() > 1 && cx.store.is_unknown(get.token))
+                    && !(replicas.len() > 1 && cx.store.may_be_unreadable(get.token))
                 {
                     cx.get(target, deadline, get, self.as_of(cx, get.token));
                     return Ok(());

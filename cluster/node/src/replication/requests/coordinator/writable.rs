@@ -9,9 +9,9 @@
 //! done. No guarantee depends on which replica coordinates, so an outdated report costs at most a forward or a refusal.
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::Requirement;
 use annulus_cluster::coordinator::plan::{Plan, PlanRequest, ReplicaSets, Routing, plan};
 use annulus_cluster::coordinator::quorum::majority;
+use annulus_cluster::coordinator::{Requirement, Scope};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Token;
 use annulus_engine::runtime::Runtime;
@@ -71,7 +71,7 @@ pub(super) fn plan_request<D: Disk, R: Runtime>(
         _ => {}
     }
     if reads_first(namespace.mode, request)
-        && cx.store.is_unknown(request.token())
+        && cx.store.may_be_unreadable(request.token())
         && let Some(node) = intact_replica(cx, placed, planned)
     {
         return Ok(Plan::Forward(node));
@@ -107,7 +107,8 @@ pub(super) fn plan_request<D: Disk, R: Runtime>(
     })
 }
 
-/// The first near replica that reports no damage. It does not forward the write again, and evaluates all conditions of the key.
+/// The first replica that reports no damage, a near one if possible. It does not forward the write again, and evaluates all
+/// conditions of the key.
 #[cold]
 fn intact_replica<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
@@ -116,12 +117,16 @@ fn intact_replica<D: Disk, R: Runtime>(
 ) -> Option<NodeId> {
     let (topology, token) = (placed.topology, placed.request.token());
     let needed = TAKES_FORWARDS | ANSWERS | STORES | STAMPS | COMPLETE | INTACT;
-    let accepts = |node| topology.is_near(node) && cx.can(node, needed, Some(token));
     let planned = PlanRequest { routing: Routing::OrderedWrite, is_fit: false, ..planned };
-    match plan(topology, cx.health(), cx.now, planned, accepts) {
-        Plan::Forward(node) => Some(node),
-        Plan::Here | Plan::Unavailable => None,
-    }
+    // A damaged replica cannot merge siblings, so its data centre would not acknowledge the write.
+    let may_be_far = placed.namespace.mode == Mode::Lww || placed.scope == Scope::All;
+    [true, false].into_iter().filter(|is_near| *is_near || may_be_far).find_map(|is_near| {
+        let accepts = |node| topology.is_near(node) == is_near && cx.can(node, needed, Some(token));
+        match plan(topology, cx.health(), cx.now, planned, accepts) {
+            Plan::Forward(node) => Some(node),
+            Plan::Here | Plan::Unavailable => None,
+        }
+    })
 }
 
 #[inline]

@@ -327,6 +327,12 @@ impl NodeReport {
         NodeReport { node, rotated, shards, missing_shards: Vec::new(), is_stalled: false }
     }
 
+    /// For the simulation: counts these shards as missing.
+    #[doc(hidden)]
+    pub fn leave_out(&mut self, shards: Vec<u32>) {
+        self.missing_shards = shards;
+    }
+
     fn is_timed(&self) -> bool {
         self.shards.iter().all(|shard| shard.is_timed)
     }

@@ -30,6 +30,8 @@ pub(super) struct StoredJournal {
 /// A backup, or a document of the archive.
 pub(super) struct Stored {
     pub(super) interval: Interval,
+    /// The same without the shards that have lost their disk and not caught up.
+    intact: Interval,
     pub(super) journals: Vec<StoredJournal>,
     /// The records of the snapshots; none in the archive.
     pub(super) records: Vec<Record>,
@@ -132,9 +134,10 @@ impl SimCluster {
         let records = self.on_all(&mut parts, |part| read_back(part, Timestamp::MAX));
         stored.records = records.into_iter().flatten().collect();
         let namespaces = stored.interval.namespaces();
-        let is_complete =
-            count > 0 && parts.len() == count && stored.interval.check(&namespaces).is_ok();
         let missing = stored.interval.missing_nodes();
+        // As in production, a node that has lost a disk cannot stand in for a missing one.
+        let counted = if missing.is_empty() { &stored.interval } else { &stored.intact };
+        let is_complete = count > 0 && parts.len() == count && counted.check(&namespaces).is_ok();
         self.note(format!("a backup without nodes {missing:?}; complete: {is_complete}"));
         if is_complete {
             self.archive.backups.push(stored);
@@ -222,9 +225,12 @@ impl SimCluster {
             shards.entry(node).or_default().push(report);
         }
         let report = |(node, shards)| NodeReport::new(node, rotated[&(node - 1)], shards);
-        let reports: Vec<NodeReport> = shards.into_iter().map(report).collect();
+        let mut reports: Vec<NodeReport> = shards.into_iter().map(report).collect();
+        let interval = Interval::new(position.clone(), &reports, round_us);
+        reports.iter_mut().for_each(|it| it.leave_out(self.rebuilding_shards(it.node - 1)));
         Stored {
-            interval: Interval::new(position, &reports, round_us),
+            interval,
+            intact: Interval::new(position, &reports, round_us),
             journals,
             records: Vec::new(),
         }

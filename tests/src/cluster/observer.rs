@@ -124,6 +124,12 @@ impl SimCluster {
         }
     }
 
+    /// The shards of the node that have lost their disk, and not caught up yet.
+    pub(super) fn rebuilding_shards(&self, node: u32) -> Vec<u32> {
+        let shards = self.observer.rebuilds.get(&node).into_iter().flat_map(BTreeMap::keys);
+        shards.map(|it| u32::try_from(*it).expect("a few shards")).collect()
+    }
+
     fn observe_rebuild(&mut self, node: u32) {
         let Some(shards) = self.observer.rebuilds.get_mut(&node) else { return };
         shards.retain(|shard, has_begun| {

@@ -71,6 +71,12 @@ pub(crate) fn keys_with_lost_writes(history: &History) -> impl Iterator<Item = u
     })
 }
 
+/// The origin of a linearizable write that was replaced within its proposal has a count in its upper bits.
+fn coordinator_of(version: Version) -> u32 {
+    const NODE_BITS: u32 = 22;
+    version.dot.origin.0 & ((1 << NODE_BITS) - 1)
+}
+
 /// Like [`check`], for checkpoints with the exceptions of their cursors.
 pub(crate) fn check_with_exceptions<'a>(
     history: &History,
@@ -82,10 +88,10 @@ pub(crate) fn check_with_exceptions<'a>(
         let (writes, received) = (ledger.of_key(key), checkpoint.versions.get(&key));
         let is_covered = |version: Version| {
             version.timestamp <= checkpoint.cursor
-                || exceptions.covers(version.timestamp, version.dot.origin.0)
+                || exceptions.covers(version.timestamp, coordinator_of(version))
         };
         let is_missing = |write: &Write, version: Version| match received {
-            _ if !is_covered(version) && exceptions.nodes().contains(&version.dot.origin.0) => {
+            _ if !is_covered(version) && exceptions.nodes().contains(&coordinator_of(version)) => {
                 false
             }
             _ if !is_covered(version) => write

@@ -93,7 +93,7 @@ impl Error {
             path: path.into(),
             offset,
             what: what.into(),
-            remedy: "restore a backup or, in a cluster, empty the drive; \
+            remedy: "a running cluster rebuilds the data of a table from other replicas; otherwise, restore a backup; \
                      `annulus inspect --verify` lists all damage",
         }
     }

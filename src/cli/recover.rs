@@ -96,9 +96,8 @@ fn describe(plan: &RecoveryPlan) -> String {
     let incomplete = match plan.incomplete.as_slice() {
         [] => String::new(),
         nodes => format!(
-            "WARNING: {} started with an empty data directory or drive and did not receive all its former data, or \
-             is damaged. Keys \
-             that no remaining disk has are lost, also in namespaces that only the lost disks contain.\n",
+            "WARNING: the data of {} is damaged, or incomplete after a start with an empty data directory or drive. Keys \
+             that no intact disk has are lost, also in namespaces that only the affected disks contain.\n",
             name_nodes(nodes)
         ),
     };

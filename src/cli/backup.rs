@@ -198,6 +198,7 @@ fn row(backup: &Backup) -> Value {
         "namespaces": backup.namespaces.iter().map(|it| &it.name).collect::<Vec<_>>(),
         "missing_nodes": backup.missing_nodes,
         "incomplete_namespaces": backup.incomplete_namespaces(),
+        "damaged_namespaces": backup.damaged_namespaces,
         "has_users": backup.users.is_some(),
     })
 }
@@ -205,7 +206,8 @@ fn row(backup: &Backup) -> Value {
 fn print_summary(summary: &BackupSummary, is_json: bool) -> Outcome {
     let mut output = Output::stdout();
     // Otherwise the caller's error names the nodes.
-    let is_complete = summary.backup.incomplete_namespaces().is_empty();
+    let damage = summary.backup.damage_error();
+    let is_complete = summary.backup.incomplete_namespaces().is_empty() && damage.is_none();
     for node in summary.backup.missing_nodes.iter().filter(|_| is_complete) {
         print_error(&format!(
             "node {node} is down, or cannot write to a disk; other nodes had every write that was \
@@ -234,11 +236,11 @@ fn print_summary(summary: &BackupSummary, is_json: bool) -> Outcome {
         document["removed"] = json!(summary.removed);
         output.json(&document)
     };
-    summary.retention_error.iter().for_each(|error| print_error(&error.to_string()));
+    damage.iter().chain(&summary.retention_error).for_each(|error| print_error(&error.to_string()));
     finish(output, printed)?;
     Ok(match summary.retention_error {
-        None | Some(BackupError::Negative(_)) => Exit::Success,
-        Some(_) => Exit::NotStarted,
+        None | Some(BackupError::Negative(_)) if damage.is_none() => Exit::Success,
+        _ => Exit::NotStarted,
     })
 }
 

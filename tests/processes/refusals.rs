@@ -312,6 +312,31 @@ fn damaged_block_is_unknown_and_the_rest_is_served() {
 }
 
 #[test]
+fn backup_of_damaged_data_fails_and_keeps_the_last_intact_backup() {
+    let dir = scratch();
+    let server = settled(&dir).start();
+    let target = dir.path().join("target");
+    let target = target.to_str().unwrap();
+    let intact = server.cli(&["backup", target, "--json"]).expect_code(0).json();
+    fill(&server.namespace(), 0..KEYS);
+    let _ = server.cli(&["compact"]).expect_code(0);
+    let (setup, _) = server.terminate();
+    let tables = files(&setup.data_dir().join("shard-000/table"), "sst").into_iter();
+    flip(&tables.max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap(), 9_000);
+
+    let server = setup.start();
+    let _ = server.cli(&["repair", "--scrub"]).expect_code(0);
+    let is_reported = |_| server.cli(&["status"]).text().contains("damaged data");
+    assert!((0..2_000).any(is_reported));
+    let backup = server.cli(&["backup", target, "--keep", "1ms", "--json"]).expect_code(4);
+    assert_eq!(backup.json()["damaged_namespaces"], serde_json::json!(["default"]));
+    let verified = annulus(["backup", "verify", target]).expect_code(1);
+    assert!(verified.text().contains("may lack writes to `default`"), "{verified:?}");
+    let _ = annulus(["backup", "verify", target, "--backup", intact["name"].as_str().unwrap()])
+        .expect_code(0);
+}
+
+#[test]
 fn single_node_scrubs_on_demand_and_reports_the_result() {
     let dir = scratch();
     let setup = settled(&dir);

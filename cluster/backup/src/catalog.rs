@@ -46,6 +46,9 @@ pub struct Summary {
     /// See [`Backup::incomplete_namespaces`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) incomplete: Vec<String>,
+    /// See [`Backup::damaged_namespaces`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) damaged: Vec<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) losses: Vec<Loss>,
     /// When this process first read it.
@@ -80,6 +83,7 @@ impl Summary {
             positions: backup.interval.iter().flat_map(|it| it.continuable_positions()).collect(),
             is_legacy: backup.interval.is_none(),
             incomplete: backup.incomplete_namespaces(),
+            damaged: backup.damaged_namespaces.clone(),
             losses: backup.losses.clone(),
             seen: monotonic_now(),
         }

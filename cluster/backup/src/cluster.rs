@@ -40,7 +40,7 @@ pub(super) struct ClusterInfo {
     /// The shards that have lost their drive and not caught up yet.
     pub(super) rebuilding: MissingShards,
     /// The nodes with unreadable data.
-    pub(super) damaged: Vec<u32>,
+    pub(super) damaged: BTreeSet<u32>,
     /// The format version that the cluster has finalized.
     pub(super) level: u16,
     /// The last journals that the archive has stored, according to the nodes.

@@ -58,7 +58,8 @@ pub struct BackupSummary {
     pub retention_error: Option<BackupError>,
 }
 
-/// Makes a backup and removes those that are too old. The caller must report [`Backup::incomplete_error`].
+/// Makes a backup and removes those that are too old. The caller must report [`Backup::incomplete_error`] and
+/// [`Backup::damage_error`].
 pub fn create<'a>(
     connector: &'a Connector,
     target: &'a Target,
@@ -122,15 +123,13 @@ async fn back_up(
         check_lost_disks(&backup, &own[last_complete..], &cluster)?;
         backup.losses = loss::find(target, &backup, &own).await?;
         for loss in &backup.losses {
-            session.notice(&format!("warning: {}, which is kept until you delete it", loss.describe()));
+            session.notice(&format!(
+                "warning: {}, which is kept until you delete it",
+                loss.describe()
+            ));
         }
-        let mut damaged = cluster.damaged.clone();
-damaged.retain(|node| !backup.missing_nodes.contains(node));
-if !damaged.is_empty() && !backup.missing_nodes.is_empty() {
-session.notice(&format!("warning: the backup lacks {}, and the data of {} is damaged, so writes in the damaged ranges \
-                 may be missing. Back up again when all nodes are up", name_nodes(&backup.missing_nodes), name_nodes(&damaged)));
-}
-backup.sequence =
+        backup.damaged_namespaces = damaged_namespaces(&backup, &cluster);
+        backup.sequence =
             Some(listing.backups.last().map_or(0, |last| last.sequence).saturating_add(1));
         backup.begun_us = Some(begun_us);
         backup.is_standalone = cluster.directories.is_standalone;
@@ -169,6 +168,14 @@ backup.sequence =
     release(connector, Leases::Backups).await;
     target.wait_for_aborts().await;
     summary
+}
+
+/// The complete namespaces whose writes may exist only on nodes that report damage.
+fn damaged_namespaces(backup: &Backup, cluster: &ClusterInfo) -> Vec<String> {
+    let incomplete = backup.incomplete_namespaces();
+    let complete = backup.namespaces.iter().filter(|it| !incomplete.contains(&it.name));
+    let damaged = complete.filter(|it| !backup.survives_damage(it, &cluster.damaged));
+    damaged.map(|it| it.name.clone()).collect()
 }
 
 /// A node that has lost its disk since one of the `earlier` backups, or is still rebuilding, cannot stand in for a

@@ -75,6 +75,9 @@ pub struct Backup {
     /// Earlier releases ignore them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) losses: Vec<Loss>,
+    /// The namespaces that may lack writes, because too many nodes reported damaged data. Earlier releases ignore them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged_namespaces: Vec<String>,
 }
 
 /// Keys that an earlier backup contains, and the cluster has lost (`loss.rs`).
@@ -163,6 +166,7 @@ impl Backup {
             interval: None,
             spread_ms: None,
             losses: Vec::new(),
+            damaged_namespaces: Vec::new(),
         }
     }
 
@@ -210,6 +214,33 @@ impl Backup {
     pub fn incomplete_error(&self) -> Option<BackupError> {
         let advice = "For a complete backup, start or replace the missing nodes, or repair their full or failed disks";
         self.incompleteness().map(|what| BackupError::Failed(format!("{what}. {advice}")))
+    }
+
+    /// Whether the other nodes had all writes of the namespace. Backups of earlier releases do not record which nodes are
+    /// enough.
+    pub(super) fn survives_damage(
+        &self,
+        stored: &StoredNamespace,
+        damaged: &BTreeSet<u32>,
+    ) -> bool {
+        let is_covered = |base: &Interval| {
+            base.check_with(&(&base.nodes - damaged), std::slice::from_ref(stored)).is_ok()
+        };
+        damaged.is_empty() || self.interval.as_ref().is_some_and(is_covered)
+    }
+
+    /// Describes [`Backup::damaged_namespaces`]; `None` if there are none.
+    #[must_use]
+    pub fn damage_error(&self) -> Option<BackupError> {
+        (!self.damaged_namespaces.is_empty()).then(|| {
+            BackupError::Failed(format!(
+                "the backup {} may lack writes to `{}`, because the nodes that had them reported damaged data. Retention \
+                 keeps the last intact backup and the later archive until `annulus status` reports no damage, or you \
+                 delete that backup",
+                self.name,
+                self.damaged_namespaces.join("`, `")
+            ))
+        })
     }
 
     /// The wall time up to which it has all writes.

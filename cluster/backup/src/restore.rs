@@ -22,8 +22,6 @@ use super::destination::{
     self, Destination, Destinations, Inspection, KeyCounts, State, lacks_data_centre, marker_value,
     occupied_error,
 };
-use super::history::StoredNamespace;
-use super::interval::Interval;
 use super::loader::PAUSE_AFTER;
 use super::loaders::Loaders;
 use super::loading::{Loaded, Loading};
@@ -152,7 +150,7 @@ async fn execute_plan(
     let (incomplete, others): (Vec<_>, Vec<_>) =
         plan.namespaces.iter().partition(|(it, _)| lacking.contains(&it.name));
     let (intact, damaged): (Vec<_>, Vec<_>) =
-        others.into_iter().partition(|(it, _)| survives_damage(plan, it, &damaged_nodes));
+        others.into_iter().partition(|(it, _)| plan.backup.survives_damage(it, &damaged_nodes));
     let complete = intact.iter().filter(|(stored, _)| !marked.contains(&stored.id));
     let complete = complete.map(|(stored, _)| &destinations[&NamespaceId(stored.id)]);
     let complete = Vec::from_iter(complete.filter(|it| it.state != State::Occupied));
@@ -251,15 +249,6 @@ fn with_resume_advice(error: BackupError) -> BackupError {
             error.with_advice("the restore is incomplete; run the same command again to finish it")
         }
     }
-}
-
-/// Whether the undamaged nodes had all writes of the namespace. Backups of earlier releases do not
-/// record which nodes are enough.
-fn survives_damage(plan: &Plan, stored: &StoredNamespace, damaged: &BTreeSet<u32>) -> bool {
-    let is_covered = |base: &Interval| {
-        base.check_with(&(&base.nodes - damaged), std::slice::from_ref(stored)).is_ok()
-    };
-    damaged.is_empty() || plan.backup.interval.as_ref().is_some_and(is_covered)
 }
 
 /// Checks that the namespaces contain nothing but keys and values of the backup.

@@ -82,8 +82,12 @@ pub(super) async fn apply(
         listing.of_cluster(cluster).filter(|backup| backup.begun_us >= since_us).collect();
     let begun_us: Vec<u64> = own.iter().map(|backup| backup.begun_us).collect();
     let mut expired = expired(&begun_us, keep.map_or(u64::MAX, micros));
-    let incomplete: Vec<&[String]> = own.iter().map(|backup| &backup.incomplete[..]).collect();
-    irreplaceable(&incomplete).into_iter().for_each(|index| expired[index] = false);
+    let incomplete = Vec::from_iter(own.iter().map(|it| &it.incomplete[..]));
+    let flawed = Vec::from_iter(own.iter().map(|it| [&it.incomplete[..], &it.damaged].concat()));
+    // While all backups are damaged, a complete one is still worth keeping.
+    for lacking in [incomplete, flawed.iter().map(Vec::as_slice).collect()] {
+        irreplaceable(&lacking).into_iter().for_each(|index| expired[index] = false);
+    }
     let (mut old_backups, mut oldest_moment) = (Vec::new(), newest.moment);
     let mut pending = Pending::load(target, cluster).await?;
     let mut removal = Removal::default();

@@ -328,7 +328,9 @@ impl<'a> Scheduler<'a> {
                         "the nodes replied too slowly to be backed up at a single instant"
                     );
                 }
-                let error = summary.retention_error.map(|error| error.to_string());
+                let errors =
+                    summary.backup.damage_error().into_iter().chain(summary.retention_error);
+                let error = errors.map(|it| it.to_string()).reduce(|a, b| format!("{a}; {b}"));
                 error.iter().for_each(|error| tracing::warn!("{error}"));
                 self.node.update_backups(|health| health.retention_error = error);
             }

@@ -132,6 +132,10 @@ class Batches(unittest.TestCase):
                 seeds[name] += range(int(first), int(first) + int(count))
         self.assertEqual(seeds, {"random": list(range(5000, 5000 + release.NEW_SEEDS)), "table": list(range(396))})
 
+    def test_only_seeds_wait_for_the_cpu(self):
+        lanes = {(step.name.split("-")[0], step.lane) for step in release.long_steps("random\n", 0)}
+        self.assertEqual(lanes, {("seeds", Lane.IDLE), ("properties", Lane.MAIN), ("fuzz", Lane.MAIN)})
+
 
 if __name__ == "__main__":
     unittest.main()

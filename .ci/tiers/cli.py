@@ -18,7 +18,7 @@ from pathlib import Path
 
 from . import changes, runner, sources
 from .release import SOAK_S, Progress, long_steps, soak_step
-from .runner import Outcome, Result, RunError, Step
+from .runner import Lane, Outcome, Result, RunError, Step
 from .steps import BUILD, QUICK, RELEASE_ONLY, STEPS
 
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or "target")
@@ -154,10 +154,11 @@ class Run:
 
     def release(self, steps: Sequence[Step]) -> bool:
         progress = Progress(LOGS / "release.json")
-        if not self.steps(steps, progress):
+        if not self.steps([step for step in steps if step.lane is Lane.FIRST], progress):
             return False
         listed = subprocess.run([f"{TARGET}/debug/swarm", "--list"], check=True, capture_output=True)
-        if not self.steps(long_steps(listed.stdout.decode(), progress.first_seed), progress):
+        later = [step for step in steps if step.lane is not Lane.FIRST]
+        if not self.steps(later + long_steps(listed.stdout.decode(), progress.first_seed), progress):
             return False
         progress.finish()
         return True

@@ -16,6 +16,8 @@ from .runner import Lane, RunError, Step
 NEW_SEEDS = 1000
 # An interruption loses at most one step.
 SEEDS_PER_STEP = 100
+# The first batch also compiles `swarm`, with the CPU time that the main lane leaves.
+SEEDS_TIMEOUT_S = 3 * 3600
 FUZZ_S = 600
 SOAK_S = 1800
 
@@ -64,13 +66,17 @@ def soak_step(seconds: int) -> Step:
 
 
 def long_steps(scenarios: str, first_seed: int) -> list[Step]:
-    """`scenarios` is the output of `swarm --list`."""
+    """`scenarios` is the output of `swarm --list`.
+
+    Seeds run in simulated time, so they can wait for the CPU. Fuzzing is limited by real time, so it must not.
+    """
     batches = []
     for name, *fixed in map(str.split, scenarios.splitlines()):
         first, count = (0, int(fixed[0])) if fixed else (first_seed, NEW_SEEDS)
         for offset in range(0, count, SEEDS_PER_STEP):
             options = f"--scenario {name} --first {first + offset} --seeds {min(SEEDS_PER_STEP, count - offset)}"
-            batches.append((offset, Step(f"seeds-{name}-{offset}", Lane.MAIN, f"optimized_swarm {options}")))
+            step = Step(f"seeds-{name}-{offset}", Lane.IDLE, f"optimized_swarm {options}", timeout_s=SEEDS_TIMEOUT_S)
+            batches.append((offset, step))
     # Every scenario runs its first batch before any runs its second.
     steps = [step for _, step in sorted(batches, key=lambda batch: batch[0])]
     targets = sorted(path.stem for path in Path("tests/fuzz/fuzz_targets").glob("*.rs"))

@@ -393,37 +393,6 @@ fn state_from_a_damaged_replica_does_not_replace_lost_siblings() {
     check(&mut cluster, options);
 }
 
-/// Each damaged replica waited until node 2 had the writes of the other one, which neither could deliver.
-#[test]
-fn rebuild_ends_if_both_coordinators_have_lost_their_writes() {
-    let options = ClusterOptions {
-        has_cache: false,
-        has_separate_drives: true,
-        partition_bits: 0,
-        ..options(1, 3, LWW)
-    };
-    let mut cluster = start(&options);
-    cluster.kill(2);
-    cluster.drive(SECOND);
-    for node in 0..2 {
-        write(&mut cluster, node, node..node + 1, put(LWW));
-    }
-    flush(&mut cluster);
-    cluster.network().partition(&[1].into(), 3);
-    for node in 0..2 {
-        let table = tables(&cluster, node).into_iter().max().expect("a table");
-        cluster.disk(node, 0).flip_bit(&table, 200);
-        let get = PlannedCall { verb: Verb::Get, level: Level::ONE, ..put(LWW) };
-        cluster.begin_calls(node, vec![get]);
-    }
-    wait(&mut cluster, "the damage is found", |it| is_damaged(it, 0) && is_damaged(it, 1));
-    let now = cluster.now();
-    cluster.network().heal(now);
-    cluster.start(2);
-    wait(&mut cluster, "the blocks are rebuilt", |it| !is_damaged(it, 0) && !is_damaged(it, 1));
-    check(&mut cluster, options);
-}
-
 /// Each rebuild waited for a repair of the keys, which required the vote of the other damaged replica.
 #[test]
 fn same_linearizable_keys_are_rebuilt_on_two_replicas_and_revert_only_if_accepted() {

@@ -59,10 +59,10 @@ pub(super) struct Terms {
     seen: Rc<SeenSet>,
     /// `seen` may lack writes that this replica has shared only with a damaged one.
     is_seen_partial: bool,
-    /// If known, it replaces `seen` for the sequences of this node and of `origins`. Others learn of skipped or
+    /// If known, it replaces `seen` for the sequences of this node and of `announcers`. Others learn of skipped or
     /// forgotten sequences only from this replica's pages, which it cannot read.
     elsewhere: Option<Rc<SeenSet>>,
-    origins: Vec<NodeId>,
+    announcers: Vec<NodeId>,
     /// Whether an operator must accept a helper that lacks writes.
     pub(super) may_revert: bool,
     pub(super) late: LateRegister,
@@ -133,21 +133,10 @@ impl Incident {
             false => LateRegister::Merge,
         };
 
-        let mut origins = announcers(cx, partition);
-        let elsewhere = tracking.seen_by(&origins, partition, self.found_at).map(Rc::new);
-        // Of two damaged replicas that wait for each other's writes, the one with the higher ID gives them up.
-        let is_waiting = |node: &NodeId| {
-            let there = tracking.seen_by(&[*node], partition, self.found_at);
-            there.zip(elsewhere.as_ref()).is_some_and(|(there, elsewhere)| {
-                there
-                    .iter()
-                    .any(|(origin, seen)| origin.0 != node.0 && !elsewhere.of(origin).covers(seen))
-            })
-        };
-        let lower = others().filter(|it| *it < topology.own() && is_damaged(cx, *it, range.first));
-        origins.extend(lower.filter(is_waiting));
+        let mut announcers = announcers(cx, partition);
+        let elsewhere = tracking.seen_by(&announcers, partition, self.found_at).map(Rc::new);
         // Before that version, a damaged replica that has their writes would not be read.
-        origins.retain(|_| cx.schema.level() >= SYNC_FAILED_LEVEL);
+        announcers.retain(|_| cx.schema.level() >= SYNC_FAILED_LEVEL);
         // No helper will ever have the writes that this replica shared only with a force-removed one.
         let is_seen_partial =
             self.forgotten.iter().any(|it| it.overlaps(&range)) || (has_removed && !may_revert);
@@ -167,7 +156,7 @@ impl Incident {
             seen,
             is_seen_partial,
             elsewhere: elsewhere.filter(|_| !may_revert),
-            origins,
+            announcers,
             may_revert: may_revert && !has_better_helper,
             late,
         })
@@ -248,7 +237,7 @@ impl Terms {
         self.seen.iter().all(|(origin, here)| {
             let (node, there) = (NodeId(origin.0), there.of(origin));
             there.covers(here)
-                || ((node == own || self.origins.contains(&node))
+                || ((node == own || self.announcers.contains(&node))
                     && self.elsewhere.as_ref().is_some_and(|it| there.covers(it.of(origin))))
         })
     }

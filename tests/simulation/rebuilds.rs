@@ -393,6 +393,47 @@ fn state_from_a_damaged_replica_does_not_replace_lost_siblings() {
     check(&mut cluster, options);
 }
 
+/// Node 0 has the only copy of its write, behind an older damaged block. If node 1 rebuilt without that write, the rebuild
+/// of node 0 would take it for deleted.
+#[test]
+fn write_of_a_damaged_coordinator_survives_the_rebuild_of_its_other_replica() {
+    let options = ClusterOptions {
+        has_cache: false,
+        has_separate_drives: true,
+        partition_bits: 0,
+        ..options(1, 3, LWW)
+    };
+    let mut cluster = start(&options);
+    write(&mut cluster, 0, 8..40, put(LWW));
+    let older = flush(&mut cluster);
+    // After these writes, node 2 can catch up without reading the older table.
+    (0..2).for_each(|node| write(&mut cluster, node, 40..41, put(LWW)));
+    cluster.drive(SECOND);
+    cluster.kill(2);
+    cluster.drive(SECOND);
+    write(&mut cluster, 0, 0..7, put(LWW));
+    write(&mut cluster, 1, 7..8, put(LWW));
+    flush_and_damage(&mut cluster, 1);
+    cluster.disk(0, 0).flip_bit(&older, 200);
+    (0..2).for_each(|node| cluster.start_repair(node, true));
+    wait(&mut cluster, "the damage is found", |it| is_damaged(it, 0) && is_damaged(it, 1));
+    cluster.network().cut(0, 2);
+    cluster.network().cut(2, 0);
+    cluster.start(2);
+    cluster.drive(20 * SECOND);
+    let now = cluster.now();
+    cluster.network().heal(now);
+    wait(&mut cluster, "the blocks are rebuilt", |it| !is_damaged(it, 0) && !is_damaged(it, 1));
+    let get = PlannedCall { verb: Verb::Get, level: Level::All, ..put(LWW) };
+    cluster.begin_calls(0, (0..8).map(|key| PlannedCall { key, ..get }).collect());
+    wait(&mut cluster, "the reads end", SimCluster::are_clients_idle);
+    // The checker excuses a loss if both replicas of a write were damaged.
+    for read in events(&cluster, LWW).iter().rev().take(8) {
+        assert!(read.reading().is_some_and(|it| it.values.len() == 1), "{read:?}");
+    }
+    check(&mut cluster, options);
+}
+
 /// Each rebuild waited for a repair of the keys, which required the vote of the other damaged replica.
 #[test]
 fn same_linearizable_keys_are_rebuilt_on_two_replicas_and_revert_only_if_accepted() {

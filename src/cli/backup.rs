@@ -396,6 +396,7 @@ fn check(wanted: &StoredBackupArguments) -> Outcome {
             "files": files,
             "wrong": wrong,
             "incomplete_namespaces": incomplete,
+            "damaged_namespaces": backup.damaged_namespaces,
         })),
         false => {
             use std::io::Write as _;
@@ -412,5 +413,8 @@ fn check(wanted: &StoredBackupArguments) -> Outcome {
     };
     finish(output, printed)?;
     backup.incompleteness().iter().for_each(|what| print_error(what));
-    Ok(if wrong.is_empty() && incomplete.is_empty() { Exit::Success } else { Exit::Negative })
+    backup.damage_error().iter().for_each(|error| print_error(&error.to_string()));
+    let is_whole =
+        wrong.is_empty() && incomplete.is_empty() && backup.damaged_namespaces.is_empty();
+    Ok(if is_whole { Exit::Success } else { Exit::Negative })
 }

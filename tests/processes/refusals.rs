@@ -330,8 +330,10 @@ fn backup_of_damaged_data_fails_and_keeps_the_last_intact_backup() {
     assert!((0..2_000).any(is_reported));
     let backup = server.cli(&["backup", target, "--keep", "1ms", "--json"]).expect_code(4);
     assert_eq!(backup.json()["damaged_namespaces"], serde_json::json!(["default"]));
-    let verified = annulus(["backup", "verify", target]).expect_code(1);
-    assert!(verified.text().contains("may lack writes to `default`"), "{verified:?}");
+    let verified = annulus(["backup", "verify", target, "--json"]).expect_code(1);
+    assert_eq!(verified.json()["damaged_namespaces"], serde_json::json!(["default"]));
+    assert_eq!(verified.json()["wrong"], serde_json::json!([]));
+    assert!(verified.stderr.contains("may lack writes to `default`"), "{verified:?}");
     let _ = annulus(["backup", "verify", target, "--backup", intact["name"].as_str().unwrap()])
         .expect_code(0);
 }

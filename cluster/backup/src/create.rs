@@ -3,7 +3,7 @@
 //! Invariant: the snapshots are removed whatever happens, and a backup is stored in the list last. What an attempt has
 //! copied is not copied again by the next one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
@@ -15,6 +15,7 @@ use super::cluster::{ClusterInfo, short_id};
 use super::completeness::{INCOMPLETE_LEVEL, Required};
 use super::copy::Copying;
 use super::coverage::MissingShards;
+use super::history::StoredNamespace;
 use super::lock::Lock;
 use super::manifest::{self, BACKUPS, Backup, PARTIAL, StoredFile};
 use super::nodes::name_nodes;
@@ -22,7 +23,7 @@ use super::reuse::{Reuse, SCRUB_BYTES_MIN};
 use super::session::{Leases, release};
 use super::snapshots::{Format, RESTART_TIMEOUT, SnapshotPlan, make};
 use super::target::Target;
-use super::{BackupError, Connector, Result, archive, loss, marker, retention};
+use super::{BackupError, Connector, Result, archive, legacy, loss, marker, retention};
 
 /// What is wanted.
 #[derive(Clone, Debug, Default)]
@@ -128,7 +129,7 @@ async fn back_up(
                 loss.describe()
             ));
         }
-        backup.damaged_namespaces = damaged_namespaces(&backup, &cluster);
+        backup.damaged_namespaces = damaged_namespaces(&backup, &cluster.damaged);
         backup.sequence =
             Some(listing.backups.last().map_or(0, |last| last.sequence).saturating_add(1));
         backup.begun_us = Some(begun_us);
@@ -171,11 +172,14 @@ async fn back_up(
 }
 
 /// The complete namespaces whose writes may exist only on nodes that report damage.
-fn damaged_namespaces(backup: &Backup, cluster: &ClusterInfo) -> Vec<String> {
+fn damaged_namespaces(backup: &Backup, damaged: &BTreeSet<u32>) -> Vec<String> {
+    let survives = |it: &&StoredNamespace| match backup.interval {
+        Some(_) => backup.survives_damage(it, damaged),
+        None => legacy::survives_damage(backup, it, damaged),
+    };
     let incomplete = backup.incomplete_namespaces();
     let complete = backup.namespaces.iter().filter(|it| !incomplete.contains(&it.name));
-    let damaged = complete.filter(|it| !backup.survives_damage(it, &cluster.damaged));
-    damaged.map(|it| it.name.clone()).collect()
+    complete.filter(|it| !survives(it)).map(|it| it.name.clone()).collect()
 }
 
 /// A node that has lost its disk since one of the `earlier` backups, or is still rebuilding, cannot stand in for a

@@ -3,6 +3,8 @@
 //!
 //! `snapshots/legacy.rs` makes such a backup, and `plan/legacy.rs` plans its restore.
 
+use std::collections::BTreeSet;
+
 use annulus_node::metadata::namespaces::{Level, Settings};
 
 use super::history::StoredNamespace;
@@ -23,6 +25,18 @@ pub(super) fn check_missing(
         Some(short) => Err(Gap { namespace: short.name.clone(), nodes: missing.to_vec() }),
         None => Ok(()),
     }
+}
+
+/// The same for a backup whose `damaged` nodes count as missing.
+pub(super) fn survives_damage(
+    backup: &Backup,
+    namespace: &StoredNamespace,
+    damaged: &BTreeSet<u32>,
+) -> bool {
+    let missing = BTreeSet::from_iter(backup.missing_nodes.iter().copied());
+    let members = &BTreeSet::from_iter(backup.shards.iter().map(|it| it.node)) | &missing;
+    let lacking = Vec::from_iter(missing.union(damaged).copied());
+    check_missing(std::slice::from_ref(namespace), &lacking, members.len()).is_ok()
 }
 
 /// Least number of nodes that have an acknowledged write.
@@ -65,24 +79,40 @@ pub(super) async fn chain(target: &Target, backup: &Backup, until: u64) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::manifest::StoredShard;
+
+    fn namespace(n: u8, w: Level) -> StoredNamespace {
+        StoredNamespace {
+            id: 0,
+            name: "users".to_owned(),
+            settings: Settings { n: Some(n), w: Some(w), ..Settings::default() },
+            quota: Default::default(),
+            changes_ms: None,
+            separate: false,
+        }
+    }
+
+    #[test]
+    fn damaged_node_counts_as_missing() {
+        let survives = |missing: &[u32], damaged: &[u32], w| {
+            let present = (1..=3).filter(|node| !missing.contains(node));
+            let mut backup = Backup::new(String::new());
+            backup.shards =
+                present.map(|node| StoredShard { node, ..StoredShard::default() }).collect();
+            backup.missing_nodes = missing.to_vec();
+            survives_damage(&backup, &namespace(3, w), &damaged.iter().copied().collect())
+        };
+        assert!(survives(&[], &[1], Level::Quorum));
+        assert!(survives(&[1], &[1], Level::Quorum));
+        assert!(survives(&[2], &[1], Level::All));
+        assert!(!survives(&[2], &[1], Level::Quorum));
+        assert!(!survives(&[], &[1, 2], Level::Quorum));
+        assert!(!survives(&[], &[1], Level::Count(1)));
+    }
 
     #[test]
     fn node_may_be_missing_only_if_others_have_its_writes() {
-        let check = |missing: &[u32], n, w| {
-            let settings = Settings { n: Some(n), w: Some(w), ..Settings::default() };
-            check_missing(
-                &[StoredNamespace {
-                    id: 0,
-                    name: "users".to_owned(),
-                    settings,
-                    quota: Default::default(),
-                    changes_ms: None,
-                    separate: false,
-                }],
-                missing,
-                3,
-            )
-        };
+        let check = |missing: &[u32], n, w| check_missing(&[namespace(n, w)], missing, 3);
         check(&[], 1, Level::Count(1)).unwrap();
         check(&[2], 3, Level::Quorum).unwrap();
         check(&[2, 3], 3, Level::All).unwrap();

@@ -44,7 +44,6 @@ pub async fn verify(target: &Target, backup: &Backup, bar: &ProgressBar) -> Resu
     let files = || [backup].into_iter().chain(&chain.documents).flat_map(Backup::files);
     bar.set_length(files().map(|file| file.size).sum());
     let mut wrong: Vec<String> = chain.damage.iter().map(BackupError::to_string).collect();
-    wrong.extend(backup.damage_error().iter().map(BackupError::to_string));
     let checks = stream::iter(files().enumerate()).map(|(index, file)| async move {
         let checked = match file.is_table() {
             true => check_table(target, file).await,

@@ -239,7 +239,7 @@ impl ClusterScenario {
         cluster.note(format!("node {lost} is lost for good"));
         cluster.crash(lost);
         cluster.resume_clients();
-        cluster.join_next();
+        cluster.join_new_machine();
         cluster.replace(lost);
         for _ in 0..SETTLING_SECONDS {
             let is_over = cluster.map().is_some_and(|map| map.is_settled());

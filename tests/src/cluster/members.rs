@@ -13,6 +13,7 @@ use annulus_node::metadata::member_commands;
 use annulus_node::metadata::namespaces::Settings;
 use annulus_node::metadata::upgrade::LEVELS;
 
+use super::drives::DriveFiles;
 use super::operator::Operator;
 use super::options::{data_centre, peer_address};
 use super::{SimCluster, host};
@@ -62,6 +63,15 @@ impl SimCluster {
         if let Some(arguments) = self.next_join() {
             self.change_members(member_commands::JOIN, arguments);
         }
+    }
+
+    /// The same, but an earlier loss of the spare's drives does not count. Otherwise the node behaves like a member that
+    /// has lost them since its join, which is a second lost replica beside a force-removed node.
+    pub(crate) fn join_new_machine(&mut self) {
+        if let Some(spare) = self.nodes.get_mut(self.joins_requested as usize) {
+            spare.files = DriveFiles::default();
+        }
+        self.join_next();
     }
 
     /// The arguments with which the next spare node joins.

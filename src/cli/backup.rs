@@ -325,11 +325,12 @@ async fn list_rows(target: &Target, listing: &Listing) -> Result<Vec<ListRow>, B
         }
         let (mut document, until) = (row(&backup), reached_us.map(manifest::unix_ms));
         document["archive_until_unix_ms"] = json!(until);
-        // The incomplete namespaces come first, because a narrow terminal cuts the column off.
-        let incomplete = backup.incomplete_namespaces();
+        // The incomplete and damaged namespaces come first, because a narrow terminal cuts the column off.
+        let (incomplete, damaged) = (backup.incomplete_namespaces(), &backup.damaged_namespaces);
         let complete = backup.namespaces.iter().map(|it| it.name.clone());
         let names: Vec<String> = (incomplete.iter().map(|name| format!("{name} (incomplete)")))
-            .chain(complete.filter(|name| !incomplete.contains(name)))
+            .chain(damaged.iter().map(|name| format!("{name} (damaged)")))
+            .chain(complete.filter(|name| !incomplete.contains(name) && !damaged.contains(name)))
             .collect();
         let cells = vec![
             backup.name.clone(),

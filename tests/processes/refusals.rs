@@ -334,8 +334,21 @@ fn backup_of_damaged_data_fails_and_keeps_the_last_intact_backup() {
     assert_eq!(verified.json()["damaged_namespaces"], serde_json::json!(["default"]));
     assert_eq!(verified.json()["wrong"], serde_json::json!([]));
     assert!(verified.stderr.contains("may lack writes to `default`"), "{verified:?}");
-    let _ = annulus(["backup", "verify", target, "--backup", intact["name"].as_str().unwrap()])
-        .expect_code(0);
+    let intact = intact["name"].as_str().unwrap();
+    let _ = annulus(["backup", "verify", target, "--backup", intact]).expect_code(0);
+    assert!(annulus(["backup", "list", target]).text().contains("default (damaged)"));
+
+    // The restarted node does not know the damaged block.
+    let server = server.terminate().0.start();
+    for _ in 0..2 {
+        let backup = server.cli(&["backup", target, "--keep", "1ms"]);
+        assert!(backup.stderr.contains(&format!("after the backup {intact}")), "{backup:?}");
+    }
+    let _ = annulus(["backup", "verify", target, "--backup", intact]).expect_code(0);
+    let _ = annulus(["backup", "delete", target, "--backup", intact, "--yes"]).expect_code(0);
+    let _ = server.cli(&["backup", target, "--keep", "1ms"]);
+    let listed = annulus(["backup", "list", target, "--json"]).expect_code(0).json();
+    assert_eq!(listed["backups"].as_array().unwrap().len(), 1, "{listed}");
 }
 
 #[test]

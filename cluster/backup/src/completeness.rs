@@ -67,5 +67,25 @@ pub(super) fn irreplaceable(incomplete: &[&[String]]) -> BTreeSet<usize> {
     by_namespace.chain([incomplete.iter().rposition(|it| it.is_empty())]).flatten().collect()
 }
 
+/// The indices of the backups on both sides of new damage.
+#[derive(Debug, PartialEq)]
+pub(super) struct DamageOnset {
+    pub(super) intact: usize,
+    pub(super) first_damaged: usize,
+}
+
+/// Finds the last intact backups before each new damage. No later backup replaces them: a node forgets a damaged block when
+/// it restarts, so that backup may only seem intact. The arguments list namespaces for each backup, oldest first.
+pub(super) fn damage_onsets(incomplete: &[&[String]], damaged: &[&[String]]) -> Vec<DamageOnset> {
+    let flawed = Vec::from_iter(incomplete.iter().zip(damaged).map(|(&a, &b)| [a, b].concat()));
+    let flawed = Vec::from_iter(flawed.iter().map(Vec::as_slice));
+    let is_new = |&index: &usize| damaged[index].iter().any(|it| !damaged[index - 1].contains(it));
+    let onsets = (1..damaged.len()).filter(is_new).flat_map(|first_damaged| {
+        let intact = irreplaceable(&flawed[..=first_damaged]).into_iter();
+        intact.map(move |intact| DamageOnset { intact, first_damaged })
+    });
+    onsets.collect()
+}
+
 #[cfg(test)]
 mod tests;

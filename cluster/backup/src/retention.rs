@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::{CACHE, Catalog, Listing, Summary};
 use super::cluster::{micros, short_id};
-use super::completeness::irreplaceable;
+use super::completeness::{DamageOnset, damage_onsets, irreplaceable};
 use super::damage::{Damage, HELD};
 use super::expiry::expired;
 use super::manifest::{self, ARCHIVE, BACKUPS, Backup, Entry, PARTIAL, load_intact};
@@ -83,11 +83,7 @@ pub(super) async fn apply(
     let begun_us: Vec<u64> = own.iter().map(|backup| backup.begun_us).collect();
     let mut expired = expired(&begun_us, keep.map_or(u64::MAX, micros));
     let incomplete = Vec::from_iter(own.iter().map(|it| &it.incomplete[..]));
-    let flawed = Vec::from_iter(own.iter().map(|it| [&it.incomplete[..], &it.damaged].concat()));
-    // While all backups are damaged, a complete one is still worth keeping.
-    for lacking in [incomplete, flawed.iter().map(Vec::as_slice).collect()] {
-        irreplaceable(&lacking).into_iter().for_each(|index| expired[index] = false);
-    }
+    irreplaceable(&incomplete).into_iter().for_each(|index| expired[index] = false);
     let (mut old_backups, mut oldest_moment) = (Vec::new(), newest.moment);
     let mut pending = Pending::load(target, cluster).await?;
     let mut removal = Removal::default();
@@ -95,11 +91,17 @@ pub(super) async fn apply(
     for loss in newest.losses.iter().rev() {
         let index = own.iter().position(|it| it.entry.name == loss.backup);
         if index.is_some_and(|index| std::mem::take(&mut expired[index])) {
-            removal.warning = Some(format!(
-                "{}, so that backup and the later archive are kept. Restore what you need, and then delete it with \
-                 `annulus backup delete`",
-                loss.describe()
-            ));
+            removal.warning = Some(kept_until_deleted(&loss.describe()));
+        }
+    }
+    let damaged = Vec::from_iter(own.iter().map(|it| &it.damaged[..]));
+    for DamageOnset { intact, first_damaged } in damage_onsets(&incomplete, &damaged) {
+        // Without it, the next run would not know why the intact backup is kept.
+        expired[first_damaged] = false;
+        if std::mem::take(&mut expired[intact]) {
+            let name = &own[intact].entry.name;
+            let reason = format!("nodes reported damaged data after the backup {name}");
+            removal.warning.get_or_insert(kept_until_deleted(&reason));
         }
     }
     // A damaged backup stays, together with its archive.
@@ -154,6 +156,13 @@ pub(super) async fn apply(
     pending.store_or_delete(target).await?;
     removal.warning = removal.damage.warning(target).or(removal.warning);
     Ok(removal)
+}
+
+fn kept_until_deleted(reason: &str) -> String {
+    format!(
+        "{reason}, so that backup and the later archive are kept. Restore what you need, and then delete it with \
+         `annulus backup delete`"
+    )
 }
 
 /// Deletes a backup, and those of its `objects` that nothing else needs. `owner` is the cluster that owns the target.

@@ -139,3 +139,28 @@ fn lasting_gap_in_one_namespace_causes_backups_only_at_its_start_and_end() {
     }
     assert_eq!(unbroken_from, [2, 2, 4, 4, 4, 4, 8, 8]);
 }
+
+#[test]
+fn last_intact_backup_before_damage_is_found_whatever_follows() {
+    // One word for each backup. A small letter is an incomplete namespace, and a capital is a damaged one.
+    let onsets = |backups: &str| {
+        let names = |is_listed: fn(&char) -> bool| {
+            let name = |letter: char| letter.to_ascii_lowercase().to_string();
+            let of_backup = |word: &str| Vec::from_iter(word.chars().filter(is_listed).map(name));
+            Vec::from_iter(backups.split(' ').map(of_backup))
+        };
+        let (incomplete, damaged) =
+            (names(char::is_ascii_lowercase), names(char::is_ascii_uppercase));
+        let onsets = damage_onsets(
+            &Vec::from_iter(incomplete.iter().map(Vec::as_slice)),
+            &Vec::from_iter(damaged.iter().map(Vec::as_slice)),
+        );
+        Vec::from_iter(onsets.iter().map(|it| (it.intact, it.first_damaged)))
+    };
+    assert_eq!(onsets("- a -"), []);
+    assert_eq!(onsets("A A -"), []);
+    assert_eq!(onsets("- - A A - -"), [(1, 2)]);
+    assert_eq!(onsets("- a A -"), [(0, 2)]);
+    assert_eq!(onsets("- A - A"), [(0, 1), (2, 3)]);
+    assert_eq!(onsets("- A AB"), [(0, 1), (0, 2), (1, 2)]);
+}

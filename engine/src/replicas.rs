@@ -23,7 +23,7 @@ use crate::model::causality::KeyState;
 use crate::model::partition_table::PartitionTable;
 use crate::model::seen::SeenSet;
 use crate::model::token::PARTITION_BITS_MAX;
-use crate::model::{Dot, Kind, OriginId, PartitionId, RecordRef, Timestamp, Token};
+use crate::model::{Dot, Kind, OriginId, PartitionId, Record, RecordRef, Timestamp, Token};
 use crate::prefetch;
 use crate::tables::{Layout, Replica};
 
@@ -31,7 +31,7 @@ use crate::tables::{Layout, Replica};
 pub(crate) const FIRST_INCARNATION: u32 = 1;
 
 /// The state of all partitions.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Replicas {
     /// Partition bits after `splits` splits.
     bits: u32,
@@ -190,6 +190,16 @@ impl Replicas {
         let partition = self.partition(token);
         let known = self.last_dots.stored(partition).and_then(|line| line.contains(dot));
         known.unwrap_or_else(|| self.of(partition).seen.contains(dot))
+    }
+
+    /// A key state as a reader would get it now; `None` for other records.
+    pub(crate) fn filled(&self, record: &RecordRef<'_>) -> Option<Record> {
+        if record.kind != Kind::Siblings {
+            return None;
+        }
+        let mut state = KeyState::of_record(record).ok()?;
+        state.fill(&self.of(self.partition(record.token)).seen.base());
+        Some(Record { timestamp: record.timestamp, dot: record.dot, ..state.to_record(record) })
     }
 
     /// Marks the writes in a record of this partition as seen.

@@ -31,6 +31,7 @@ mod log_mark;
 mod log_space;
 mod long_reads;
 mod memory;
+mod moment;
 mod notify;
 mod partition_bits;
 mod prefetch;

@@ -17,8 +17,7 @@ use crate::buffer::AlignedBuf;
 use crate::disk::{Disk, File as _, OpenMode, WriteMode};
 use crate::journal::{FILE_HEADER_SIZE, JournalEntry, seal_file};
 use crate::log::ReplayItem;
-use crate::model::causality::KeyState;
-use crate::model::{Instant, Kind, Record, RecordRef};
+use crate::model::{Instant, Record, RecordRef};
 use crate::runtime::{Class, Runtime, named};
 use crate::{Error, Result};
 
@@ -164,20 +163,10 @@ impl<D: Disk, R: Runtime> Journals<D, R> {
 
     #[cold]
     fn copy(&self, record: &RecordRef<'_>, memory: &Memory) {
-        let filled = filled(record, memory);
+        let filled = memory.replicas().filled(record);
         let record = filled.as_ref().map_or(*record, Record::as_ref);
         self.open.borrow().iter().for_each(|writer| writer.append(record));
     }
-}
-
-/// A key state as a reader would get it now; `None` for other records.
-fn filled(record: &RecordRef<'_>, memory: &Memory) -> Option<Record> {
-    if record.kind != Kind::Siblings {
-        return None;
-    }
-    let (mut state, replicas) = (KeyState::of_record(record).ok()?, memory.replicas());
-    state.fill(&replicas.of(replicas.partition(record.token)).seen.base());
-    Some(Record { timestamp: record.timestamp, dot: record.dot, ..state.to_record(record) })
 }
 
 struct Writer<D: Disk, R: Runtime> {

@@ -273,23 +273,19 @@ async fn prepare_with<D: Disk, R: Runtime>(
         greatest: Timestamp::ZERO,
         sequences_lost: 0,
     };
+    let mut filter = super::moment::MomentFilter::new(moment.unwrap_or(Timestamp::MAX));
     let mut visit = |lsn: Lsn, item: ReplayItem<'_>| {
+        if !filter.show(&mut memory.borrow_mut(), lsn, &item) {
+            return;
+        }
         match item {
-            // It is newer than the state that is asked for.
-            ReplayItem::Record(record) if moment.is_some_and(|last| record.timestamp > last) => {
-                return;
-            }
-            ReplayItem::Record(record) => {
-                found.greatest = found.greatest.max(record.timestamp);
-                memory.borrow_mut().follow_incarnation(&record);
-            }
+            ReplayItem::Record(record) => found.greatest = found.greatest.max(record.timestamp),
             ReplayItem::Control(Control::Ceiling { timestamp, sequence }) => {
                 found.ceiling = found.ceiling.max(timestamp);
                 found.sequence = found.sequence.max(sequence);
             }
             ReplayItem::Control(_) => {}
         }
-        memory.borrow_mut().show(lsn, &item);
     };
     let from = released.next();
     let mut relief = || spill.relief();

@@ -903,3 +903,26 @@ fn partition_size_counts_memory_and_tables_until_dropped() {
     world.run(shard.wait_visible(lsn)).expect("durable");
     assert_eq!(shard.partition_bytes(partition), 0);
 }
+
+#[test]
+fn snapshot_state_claims_no_sibling_that_arrived_with_a_later_one() {
+    let ((one, a), (other, b)) = two();
+    let dir = Path::new("snap/shard-000");
+    put_sibling(&one, &a, b"own", None);
+    put_sibling(&other, &b, b"acknowledged", None);
+    let (acknowledged, moment) = (filled(&other, &b), a.clock_last().max(b.clock_last()));
+    one.run(a.begin_snapshot(dir)).expect("begun");
+    other.executor.run_for_nanos(100_000_000);
+    put_sibling(&other, &b, b"too late", None);
+    merge_state(&one, &a, &filled(&other, &b));
+    a.adopt_seen(partition_of("k"), &b.seen(partition_of("k"))).expect("taken");
+    one.run(a.end_snapshot(dir, moment)).expect("ended");
+
+    let (disk, runtime, identity) = (one.disk.clone(), one.executor.runtime(), one.identity());
+    let opening = Shard::open_at(disk, runtime, dir, &identity, one.options, moment);
+    let restored = filled(&one, &one.run(opening).expect("it opens"));
+    let [restored, other] =
+        [&restored, &acknowledged].map(|it| KeyState::of_borrowed(it).expect("a state"));
+    let merged = restored.merge(&other).to_record(&acknowledged.as_ref());
+    assert_eq!(values(&merged), [&b"acknowledged"[..], b"own"]);
+}

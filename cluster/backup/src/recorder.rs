@@ -482,13 +482,21 @@ struct Clocks {
     monotonic_us: u64,
     /// Whether the node has compared its clock with the others since it started.
     is_known: bool,
+    /// The sum of the wall clock's steps since that comparison.
+    stepped_us: i64,
 }
 
 impl Clocks {
     fn read<R: Runtime>(runtime: &R) -> Clocks {
         let clock = runtime.node_clock();
         let is_known = clock.is_none_or(|it| it.is_known() && it.state() != ClockState::Unknown);
-        Clocks { wall_us: runtime.wall().0, monotonic_us: runtime.now().0 / 1000, is_known }
+        let (wall_us, monotonic_us) = (runtime.wall().0, runtime.now().0 / 1000);
+        Clocks {
+            wall_us,
+            monotonic_us,
+            is_known,
+            stepped_us: clock.map_or(0, |it| it.stepped_us()),
+        }
     }
 
     fn offset_us(self) -> i64 {
@@ -499,7 +507,8 @@ impl Clocks {
 /// Decides whether to believe the wall clock. After a step it is not believed until it steps back,
 /// or until the step has lasted for [`STEP_TRUSTED_US`].
 struct ClockTrust {
-    /// Wall time minus monotonic time, when the wall clock was last believed.
+    /// Wall time minus monotonic time, when the wall clock was last believed. `None` stands for the first clock that the node
+    /// has accepted.
     offset_us: Option<i64>,
     /// The offset after a step, and since when it has applied.
     stepped: Option<(i64, u64)>,
@@ -511,7 +520,8 @@ impl ClockTrust {
     }
 
     fn agrees(&self, clocks: Clocks) -> bool {
-        clocks.is_known && self.offset_us.is_none_or(|offset_us| is_near(offset_us, clocks))
+        let first_us = clocks.offset_us().wrapping_sub(clocks.stepped_us);
+        clocks.is_known && is_near(self.offset_us.unwrap_or(first_us), clocks)
     }
 
     /// Whether the wall clock is believed now.
@@ -541,7 +551,15 @@ mod tests {
 
     fn clocks(seconds: u64, ahead_seconds: u64) -> Clocks {
         let (monotonic_us, ahead_us) = (seconds * 1_000_000, ahead_seconds * 1_000_000);
-        Clocks { wall_us: (1 << 40) + monotonic_us + ahead_us, monotonic_us, is_known: true }
+        let wall_us = (1 << 40) + monotonic_us + ahead_us;
+        Clocks { wall_us, monotonic_us, is_known: true, stepped_us: ahead_us.cast_signed() }
+    }
+
+    #[test]
+    fn clock_step_is_noticed_if_the_series_began_before_the_clock_was_known() {
+        let unknown = Clocks { is_known: false, stepped_us: 0, ..clocks(0, 70) };
+        assert!(ClockTrust::new(unknown).check(clocks(10, 0)));
+        assert!(!ClockTrust::new(unknown).check(clocks(10, 1)));
     }
 
     #[test]

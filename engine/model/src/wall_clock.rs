@@ -47,6 +47,8 @@ pub struct NodeClock {
     is_known: AtomicBool,
     /// Error of the host's clock; [`UNKNOWN`] if not known.
     state: AtomicI64,
+    /// The first offset that was known and checked; [`UNKNOWN`] until then.
+    first_offset_us: AtomicI64,
 }
 
 const UNKNOWN: i64 = i64::MIN;
@@ -60,6 +62,7 @@ impl NodeClock {
             offset_us: AtomicI64::new(0),
             is_known: AtomicBool::new(false),
             state: AtomicI64::new(UNKNOWN),
+            first_offset_us: AtomicI64::new(UNKNOWN),
         };
         clock.set(host.offset_us(), state, state == ClockState::Right);
         clock
@@ -73,6 +76,9 @@ impl NodeClock {
             ClockState::Unknown => UNKNOWN,
             ClockState::Off(micros) => micros,
         };
+        if is_known && state != UNKNOWN && self.first_offset_us.load(Ordering::Relaxed) == UNKNOWN {
+            self.first_offset_us.store(offset_us, Ordering::Relaxed);
+        }
         self.offset_us.store(offset_us, Ordering::Relaxed);
         self.state.store(state, Ordering::Relaxed);
         // Release: a reader that sees `is_known` also sees the offset.
@@ -96,6 +102,16 @@ impl NodeClock {
     #[must_use]
     pub fn is_known(&self) -> bool {
         self.is_known.load(Ordering::Acquire)
+    }
+
+    /// How many microseconds this clock has stepped in total since it was first known; 0 before that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stepped_us(&self) -> i64 {
+        match self.first_offset_us.load(Ordering::Relaxed) {
+            UNKNOWN => 0,
+            first_us => self.offset_us.load(Ordering::Relaxed).wrapping_sub(first_us),
+        }
     }
 
     /// Accuracy of the host's wall clock.

@@ -54,6 +54,10 @@ impl SimCluster {
             let shared = SharedServices::default();
             node.hosts.iter_mut().for_each(|host| host.start(common, &shared, &machine, &clock));
         }
+        if is_alone {
+            // Its shards reserve timestamps by its clock before they are open.
+            self.observe_clock(node);
+        }
     }
 
     /// Starts a clean stop of a node. Does nothing if it is not running.

@@ -4,9 +4,11 @@
 //! a restore fills it from the final set. If that set covered a sibling that was left out, the state would replace the
 //! sibling on the other replicas. Off every hot path.
 
+use std::collections::BTreeSet;
+
 use super::Memory;
 use crate::log::{Control, Lsn, ReplayItem};
-use crate::model::{Kind, Record, Timestamp};
+use crate::model::{Kind, NamespaceId, Record, Timestamp};
 use crate::replicas::Replicas;
 
 /// Decides what a replay shows.
@@ -14,11 +16,13 @@ pub(super) struct MomentFilter {
     moment: Timestamp,
     /// The seen-sets that the shard really had. `None` until a key state is left out.
     actual: Option<Replicas>,
+    /// The keys of those states. Overlapping tails repeat their earlier states, which must not be filled again.
+    late_keys: BTreeSet<(NamespaceId, Vec<u8>)>,
 }
 
 impl MomentFilter {
     pub(super) fn new(moment: Timestamp) -> MomentFilter {
-        MomentFilter { moment, actual: None }
+        MomentFilter { moment, actual: None, late_keys: BTreeSet::new() }
     }
 
     /// Applies the next item of the log. Returns whether it belongs to the state at the moment.
@@ -36,9 +40,12 @@ impl MomentFilter {
                 return is_shown;
             }
         };
-        let is_late = record.timestamp > self.moment;
-        if is_late && record.kind == Kind::Siblings && self.actual.is_none() {
-            self.actual = Some(memory.replicas().clone());
+        let mut is_late = record.timestamp > self.moment;
+        if record.kind == Kind::Siblings && (is_late || self.actual.is_some()) {
+            self.actual.get_or_insert_with(|| memory.replicas().clone());
+            let key = (record.namespace, record.key.to_vec());
+            is_late |= self.late_keys.contains(&key);
+            self.late_keys.extend(is_late.then_some(key));
         }
         // The state may omit writes that the shown seen-set lacks.
         let filled = self.actual.as_mut().filter(|it| it.is_current(record)).and_then(|actual| {

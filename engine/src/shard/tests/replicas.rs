@@ -926,3 +926,19 @@ fn snapshot_state_claims_no_sibling_that_arrived_with_a_later_one() {
     let merged = restored.merge(&other).to_record(&acknowledged.as_ref());
     assert_eq!(values(&merged), [&b"acknowledged"[..], b"own"]);
 }
+
+#[test]
+fn state_that_overlapping_tails_repeat_after_a_later_one_is_left_out() {
+    let ((world, shard), _) = two();
+    let stored = [b"1", b"2"].map(|value| {
+        put_sibling(&world, &shard, value, None);
+        world.run(shard.get(Token::of_key(b"k", 3), NS, b"k")).expect("reads").expect("is there")
+    });
+    let replicas = crate::replicas::Replicas::new(BITS, &crate::tables::Layout::default());
+    let mut memory = crate::shard::Memory::new(1 << 20, replicas);
+    let mut filter = crate::shard::moment::MomentFilter::new(stored[0].timestamp);
+    let shown = (1..).zip(stored.iter().chain(&stored)).map(|(lsn, record)| {
+        filter.show(&mut memory, Lsn(lsn), &crate::log::ReplayItem::Record(record.as_ref()))
+    });
+    assert_eq!(Vec::from_iter(shown), [true, false, false, false]);
+}

@@ -87,6 +87,7 @@ impl NodeClock {
 
     /// Stops timestamps from following this clock until it has been compared with other clocks.
     pub fn doubt(&self) {
+        self.first_offset_us.store(UNKNOWN, Ordering::Relaxed);
         self.set(self.offset_us.load(Ordering::Relaxed), ClockState::Unknown, false);
     }
 
@@ -104,7 +105,7 @@ impl NodeClock {
         self.is_known.load(Ordering::Acquire)
     }
 
-    /// How many microseconds this clock has stepped in total since it was first known; 0 before that.
+    /// How many microseconds this clock has stepped in total since it became known; 0 before that.
     #[doc(hidden)]
     #[must_use]
     pub fn stepped_us(&self) -> i64 {
@@ -140,5 +141,15 @@ mod tests {
         assert_eq!(clock.wall_at(1_250), WallMicros(350));
         assert_eq!(clock.wall_at(100), WallMicros(0), "before the epoch");
         assert_eq!((clock.state(), clock.is_known()), (ClockState::Off(-7), true));
+    }
+
+    #[test]
+    fn first_correction_of_a_doubted_clock_is_no_step() {
+        let clock = NodeClock::new(HostClocks::default(), ClockState::Right);
+        clock.doubt();
+        clock.set(700, ClockState::Off(-700), true);
+        assert_eq!(clock.stepped_us(), 0);
+        clock.set(900, ClockState::Right, true);
+        assert_eq!(clock.stepped_us(), 200);
     }
 }

@@ -39,7 +39,6 @@ impl SimCluster {
         }
         let schema = self.common.schemas[node as usize].as_ref();
         let is_alone = schema.and_then(|it| it.map()).is_none_or(|map| map.members.len() < 2);
-        let state = if is_alone { ClockState::Right } else { ClockState::Unknown };
         if self.is_down(node) {
             let has_outdated_votes = self.nodes[node as usize].hosts[0].has_outdated_votes;
             let machine = Machine {
@@ -48,7 +47,11 @@ impl SimCluster {
                 has_outdated_votes,
             };
             let (node, common) = (&mut self.nodes[node as usize], &self.common);
-            let clock = Arc::new(NodeClock::new(node.hosts[0].runtime.host_clocks(), state));
+            let clock =
+                Arc::new(NodeClock::new(node.hosts[0].runtime.host_clocks(), ClockState::Right));
+            if !is_alone {
+                clock.doubt();
+            }
             node.wanted = true;
             node.disturbed = now;
             let shared = SharedServices::default();

@@ -235,7 +235,7 @@ impl Backup {
         (!self.damaged_namespaces.is_empty()).then(|| {
             BackupError::Failed(format!(
                 "the backup {} may lack writes to `{}`, because the nodes that had them reported damaged data. Retention \
-                 keeps the last intact backup and the later archive until you delete that backup",
+                 keeps the last intact backup and the later archive until you delete the intact backup",
                 self.name,
                 self.damaged_namespaces.join("`, `")
             ))

@@ -3,7 +3,8 @@
 //! Invariant checked: for each write whose version is known and at or below a cursor, the mirror has received it or a write
 //! that wins over it, unless the write was lost with the only disks that had it. The cursor of a reader that has caught up
 //! is at or above every such write that was acknowledged before the reader started. A cursor with exceptions claims
-//! the same up to a later timestamp, for the writes of all nodes but those that it names.
+//! the same up to a later timestamp, for the writes of all nodes but those that it names, and those that have forgotten
+//! them in an undetected rollback.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use annulus_net::wire::fields::Version;
 
 use super::ledger::{Ledger, Write};
 use super::{Violation, origin, register};
-use crate::history::{Answer, Call, Event, History, Reading, Seen};
+use crate::history::{Answer, Call, Event, History, Mark, Reading, Seen, origin_of};
 
 /// The state of a mirror when it received a cursor.
 #[derive(Clone, Debug)]
@@ -77,6 +78,16 @@ fn coordinator_of(version: Version) -> u32 {
     version.dot.origin.0 & ((1 << NODE_BITS) - 1)
 }
 
+/// Whether the write's coordinator runs on an undetected copy from before the write. Only a missing node can know that.
+fn is_forgotten(history: &History, write: &Write, version: Version, time: u64) -> bool {
+    let last_loss = history.marks.iter().rfind(|mark| {
+        matches!(**mark, Mark::RolledBack { node, at, .. } | Mark::DiskLost { node, at }
+            if at <= time && origin_of(node).0 == coordinator_of(version))
+    });
+    matches!(last_loss, Some(&Mark::RolledBack { copied, at, .. })
+        if write.invoked <= at && copied <= write.acked.unwrap_or(at))
+}
+
 /// Like [`check`], for checkpoints with the exceptions of their cursors.
 pub(crate) fn check_with_exceptions<'a>(
     history: &History,
@@ -91,6 +102,12 @@ pub(crate) fn check_with_exceptions<'a>(
                 || exceptions.covers(version.timestamp, coordinator_of(version))
         };
         let is_missing = |write: &Write, version: Version| match received {
+            _ if version.timestamp > checkpoint.cursor
+                && !exceptions.nodes().is_empty()
+                && is_forgotten(history, write, version, checkpoint.at) =>
+            {
+                false
+            }
             _ if !is_covered(version) && exceptions.nodes().contains(&coordinator_of(version)) => {
                 false
             }
@@ -116,4 +133,43 @@ pub(crate) fn check_with_exceptions<'a>(
     };
     let first = |(it, exceptions)| (0..keys).find_map(|key| violation(it, exceptions, key));
     checkpoints.filter_map(first).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_engine::model::Dot;
+
+    use super::*;
+    use crate::history::{Expect, Mode, Receipt, Rules};
+
+    #[test]
+    fn write_may_be_missing_only_while_its_coordinator_runs_on_an_undetected_copy() {
+        let is_accepted = |marks: &[Mark], cursor, missing: &[u32]| {
+            let dot = Dot { origin: origin_of(0), sequence: 7 };
+            let version = Version { timestamp: Timestamp(10), dot };
+            let mut history = History::new(Rules::of(Mode::Lww));
+            history.marks = marks.to_vec();
+            history.events = vec![Event {
+                client: 0,
+                key: 0,
+                node: 0,
+                invoked: 10,
+                returned: 11,
+                call: Call::Put { value: 1, after: None, expect: Expect::Always, ttl_ms: 0 },
+                answer: Answer::Written(Receipt { version, acks: 3, primary: 3, durable: 3 }),
+            }];
+            let (cursor, versions) = (Timestamp(cursor), BTreeMap::new());
+            let checkpoint = Checkpoint { at: 40, cursor, caught_up_since: Some(35), versions };
+            let exceptions = Exceptions::new(Timestamp(30), missing.iter().copied());
+            check_with_exceptions(&history, [(&checkpoint, exceptions)].into_iter()).is_empty()
+        };
+        let copy = |node, copied| Mark::RolledBack { node, copied, at: 20 };
+        assert!(is_accepted(&[copy(0, 5)], 5, &[3]));
+        assert!(!is_accepted(&[copy(0, 5)], 10, &[3]), "the cursor itself is past the write");
+        assert!(!is_accepted(&[copy(0, 5)], 5, &[]), "no node is missing");
+        assert!(!is_accepted(&[copy(0, 15)], 5, &[3]), "the copy contains the write");
+        assert!(!is_accepted(&[copy(1, 5)], 5, &[3]), "it is a copy of another node");
+        let refused = [copy(0, 5), Mark::DiskLost { node: 0, at: 25 }];
+        assert!(!is_accepted(&refused, 5, &[3]), "the copy was detected");
+    }
 }

@@ -196,6 +196,18 @@ pub(super) enum Notice {
     Detached(ConnId, Detached),
 }
 
+impl Notice {
+    pub(super) fn id(&self) -> ConnId {
+        match *self {
+            Notice::Connected(id)
+            | Notice::Admitted(id, _)
+            | Notice::Closed(id, _)
+            | Notice::Drained(id)
+            | Notice::Detached(id, _) => id,
+        }
+    }
+}
+
 /// Purpose of a ring entry; three bits of its `user_data`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {

@@ -90,7 +90,7 @@ pub struct Connections {
     handshakes: VecDeque<u32>,
     /// The last connections that have begun a handshake, oldest first.
     half_open: VecDeque<ConnId>,
-    notices: Vec<Notice>,
+    notices: VecDeque<Notice>,
     now: Instant,
     /// The time of the previous loop iteration.
     previous_now: Instant,
@@ -128,7 +128,7 @@ impl Connections {
             tls: [const { None }; 4],
             handshakes: VecDeque::new(),
             half_open: VecDeque::new(),
-            notices: Vec::new(),
+            notices: VecDeque::new(),
             now: Instant(0),
             previous_now: Instant(0),
             delayed_sends: Vec::new(),
@@ -293,6 +293,7 @@ impl Connections {
 
     /// Ends a connection after what is in `out` has been sent. No event follows.
     pub fn close(&mut self, id: ConnId) {
+        self.notices.retain(|notice| notice.id() != id);
         match self.find(id).map(|c| c.phase) {
             Some(Phase::Open) => self.start_closing(id.index),
             Some(Phase::Connecting) => self.start_aborting(id.index),
@@ -302,6 +303,7 @@ impl Connections {
 
     /// Ends a connection at once. No event follows.
     pub fn abort(&mut self, id: ConnId) {
+        self.notices.retain(|notice| notice.id() != id);
         if self.find(id).is_some_and(|c| c.phase != Phase::Aborting) {
             self.start_aborting(id.index);
         }
@@ -467,8 +469,8 @@ impl Connections {
     }
 
     #[inline]
-    pub(super) fn take_notices(&mut self) -> Vec<Notice> {
-        mem::take(&mut self.notices)
+    pub(super) fn next_notice(&mut self) -> Option<Notice> {
+        self.notices.pop_front()
     }
 
     /// Whether the tick has something to watch.
@@ -478,7 +480,7 @@ impl Connections {
     }
 
     fn notify(&mut self, notice: Notice) {
-        self.notices.push(notice);
+        self.notices.push_back(notice);
         self.ring.wake();
     }
 

@@ -429,26 +429,21 @@ impl Parts {
     /// Passes notices to the owner, including those that it causes meanwhile.
     fn deliver_notices(&mut self, handler: &mut impl FnMut(&mut Connections, Event<'_>)) -> bool {
         let mut any = false;
-        loop {
-            let notices = self.connections.take_notices();
-            if notices.is_empty() {
-                return any;
-            }
+        while let Some(notice) = self.connections.next_notice() {
             any = true;
-            for notice in notices {
-                let event = match notice {
-                    Notice::Connected(id) => Event::Connected(id),
-                    Notice::Admitted(id, listener_kind) => {
-                        self.connections.resume(id);
-                        Event::Opened(id, listener_kind)
-                    }
-                    Notice::Closed(id, by) => Event::Closed(id, by),
-                    Notice::Drained(id) => Event::Drained(id),
-                    Notice::Detached(id, detached) => Event::Detached(id, detached),
-                };
-                handler(&mut self.connections, event);
-            }
+            let event = match notice {
+                Notice::Connected(id) => Event::Connected(id),
+                Notice::Admitted(id, listener_kind) => {
+                    self.connections.resume(id);
+                    Event::Opened(id, listener_kind)
+                }
+                Notice::Closed(id, by) => Event::Closed(id, by),
+                Notice::Drained(id) => Event::Drained(id),
+                Notice::Detached(id, detached) => Event::Detached(id, detached),
+            };
+            handler(&mut self.connections, event);
         }
+        any
     }
 
     #[inline]

@@ -57,6 +57,30 @@ fn silent() -> (TcpListener, Vec<TcpStream>, SocketAddr) {
     (listener, queued, address)
 }
 
+/// Both failures are queued before the first is delivered.
+#[test]
+fn ending_a_connection_withdraws_its_queued_events() {
+    for end in [Connections::abort, Connections::close] {
+        let (_listener, _queued, address) = silent();
+        let (sender, dialled) = std::sync::mpsc::channel();
+        let mut is_first = true;
+        let stats = run(
+            Limits { dial_timeout_ms: 1, ..Limits::default() },
+            Vec::new(),
+            move |connections| {
+                sender.send([(); 2].map(|()| connections.dial(address).unwrap())).unwrap();
+            },
+            move |connections, event| {
+                assert!(std::mem::take(&mut is_first), "{event:?} follows the end");
+                assert_eq!(connections.stats().dials_failed, 2);
+                dialled.recv().unwrap().into_iter().for_each(|id| end(connections, id));
+                true
+            },
+        );
+        assert_eq!(stats.dials_failed, 2);
+    }
+}
+
 #[test]
 fn outbound_connection_behaves_like_an_inbound_one() {
     let peers = listen_for_peers(any()).unwrap();

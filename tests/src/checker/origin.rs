@@ -4,6 +4,7 @@
 //! its write was not answered `NOT_STARTED`; it has the version that its writer received; and no
 //! version and no dot identifies two values. Only a write that its node alone had, and lost in
 //! a rollback before any other node received anything from it, can share its dot with a later one.
+//! Only a linearizable key that reverts can show a write with a second version.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +12,7 @@ use annulus_engine::model::Dot;
 use annulus_net::wire::fields::Version;
 
 use super::Violation;
+use super::losses::KeyFaults;
 use crate::history::{Answer, Call, Event, EventId, History, Mark, Mode, ValueId, origin_of};
 
 /// A write that has a dot.
@@ -88,7 +90,7 @@ pub fn check(history: &History) -> Vec<Violation> {
                 found.push(violation(event, id, what));
             }
             let known = *versions.entry(value).or_insert(seen.version);
-            if known != seen.version && !may_be_repeated(history, put) {
+            if known != seen.version && !may_be_repeated(history, put, event) {
                 let what = format!("value {value} is of version {known} and {}", seen.version);
                 found.push(violation(event, id, what));
             }
@@ -110,15 +112,12 @@ pub fn check(history: &History) -> Vec<Violation> {
     found
 }
 
-/// Whether an undetected copy of a replica started during the call. A linearizable key that reverts also forgets the write's
-/// idempotency key, so a resend is applied again.
-fn may_be_repeated(history: &History, put: &Event) -> bool {
-    let call = put.invoked..=put.returned;
-    let is_rollback = |mark: &Mark| {
-        matches!(*mark, Mark::RolledBack { node, at, .. }
-            if call.contains(&at) && history.placement.may_be_replica(put.key, node, at))
-    };
-    history.rules.mode == Mode::Register && history.marks.iter().any(is_rollback)
+/// Whether a linearizable key may have reverted between a write and a read of it. The key forgets the write's idempotency
+/// key, so a resend is applied again. It can also revert to an attempt of the write that was never chosen.
+fn may_be_repeated(history: &History, put: &Event, read: &Event) -> bool {
+    let period = put.invoked..=put.returned.max(read.returned);
+    history.rules.mode == Mode::Register
+        && KeyFaults::of(history, put.key).reversions().iter().any(|at| period.contains(at))
 }
 
 fn violation(event: &Event, id: EventId, what: String) -> Violation {
@@ -131,7 +130,7 @@ mod tests {
     use annulus_engine::model::Timestamp;
 
     use super::*;
-    use crate::history::{Expect, Receipt};
+    use crate::history::{Expect, Reading, Receipt, Seen};
 
     #[test]
     fn valid_histories_pass() {
@@ -171,6 +170,43 @@ mod tests {
             history.marks = vec![Mark::RolledBack { node, copied: 0, at: 20 }];
             assert_eq!(check(&history).is_empty(), is_right, "{acks} {node}");
         }
+    }
+
+    /// Seed 1892000000000167 of `drives`: the surviving replica had only an attempt that was never chosen.
+    #[test]
+    fn write_may_get_a_second_version_only_if_its_key_reverts() {
+        let version = |node| Version {
+            timestamp: Timestamp(5),
+            dot: Dot { origin: origin_of(node), sequence: 7 },
+        };
+        let event = |invoked, call, answer| Event {
+            client: 0,
+            key: 0,
+            node: 0,
+            invoked,
+            returned: invoked + 1,
+            call,
+            answer,
+        };
+        let receipt = Receipt { version: version(2), acks: 2, primary: 2, durable: 2 };
+        let values = vec![Seen { value: 1, version: version(0), expiry_ms: 0 }];
+        let reading = Reading { values, as_of: Timestamp(0), answers: 2, primaries: 2 };
+        let passes = |mode, lost: &[u32], at, accepted: bool| {
+            let mut history = generate(1, mode, None);
+            history.events = vec![
+                event(10, Call::put(1), Answer::Written(receipt)),
+                event(30, Call::Get, Answer::Values(reading.clone())),
+            ];
+            history.marks = lost.iter().map(|&node| Mark::DiskLost { node, at }).collect();
+            history.marks.extend(accepted.then_some(Mark::LossAccepted { at }));
+            check(&history).is_empty()
+        };
+        assert!(passes(Mode::Register, &[1, 2], 20, true));
+        assert!(!passes(Mode::Register, &[1, 2], 20, false), "the loss was not accepted");
+        assert!(!passes(Mode::Register, &[2], 20, true), "one of three");
+        assert!(!passes(Mode::Register, &[1, 2], 5, true), "before the write");
+        assert!(!passes(Mode::Register, &[1, 2], 40, true), "after the read");
+        assert!(!passes(Mode::Lww, &[1, 2], 20, true));
     }
 
     #[test]

@@ -167,7 +167,7 @@ STEPS = (
     Step("new-seeds", Lane.IDLE, "sample_new_seeds", ("tests/swarm.sh", "tests/src/bin/swarm.rs")),
 )
 
-# Too slow for the full run. The VM may have to be emulated.
+# Too slow for the full run. The VM is emulated.
 RELEASE_ONLY = (
     client_suite("frameworks"),
     Step("vm", Lane.MAIN, 'tests/vm/run.sh "$built"'),

@@ -29,7 +29,8 @@ base="$(debian_tar)"
 tar --delete ./etc/apt/sources.list ./var/lib/apt/lists ./usr/share/{doc,locale,man,zoneinfo} \
     ./usr/lib/x86_64-linux-gnu/{gconv,perl-base} <"$base" >"$work/base.tar"
 
-machine=(-nodefaults -nographic -no-reboot -snapshot -accel kvm -accel tcg -cpu Westmere -m 4G -smp "2,sockets=2")
+# Always emulated: nested KVM can start the guest and then halt it with an internal error.
+machine=(-nodefaults -nographic -no-reboot -snapshot -accel tcg -cpu Westmere -m 4G -smp "2,sockets=2")
 for disk in "$cache/$system/root.ext4" "$work/input.tar" "$work/base.tar"; do
     machine+=(-drive "file=$disk,format=raw,if=virtio")
 done

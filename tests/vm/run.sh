@@ -29,8 +29,8 @@ base="$(debian_tar)"
 tar --delete ./etc/apt/sources.list ./var/lib/apt/lists ./usr/share/{doc,locale,man,zoneinfo} \
     ./usr/lib/x86_64-linux-gnu/{gconv,perl-base} <"$base" >"$work/base.tar"
 
-# Always emulated: nested KVM can start the guest and then halt it with an internal error.
-machine=(-nodefaults -nographic -no-reboot -snapshot -accel tcg -cpu Westmere -m 4G -smp "2,sockets=2")
+# Nested KVM can halt the guest with an internal error. With a thread per CPU, the emulated kernel can hang at boot.
+machine=(-nodefaults -nographic -no-reboot -snapshot -accel "tcg,thread=single" -cpu Westmere -m 4G -smp "2,sockets=2")
 for disk in "$cache/$system/root.ext4" "$work/input.tar" "$work/base.tar"; do
     machine+=(-drive "file=$disk,format=raw,if=virtio")
 done
@@ -42,6 +42,8 @@ for n in 0 1; do
 done
 # On a busy host, the kernel would distrust its timers. With fixed addresses, the emulator can reuse translated code.
 boot="root=/dev/vda rw quiet console=ttyS0 mitigations=off norandmaps cryptomgr.notests no_timer_check tsc=reliable"
+# A kernel that hangs for two minutes ends the run.
+boot+=" watchdog_thresh=60 softlockup_panic=1 panic=-1"
 timeout --foreground 1h qemu-system-x86_64 "${machine[@]}" -serial "file:$work/console" -serial stdio \
     -kernel "$cache/$system/vmlinuz" -initrd "$cache/$system/initrd.img" \
     -append "$boot" </dev/null |

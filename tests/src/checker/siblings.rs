@@ -3,7 +3,7 @@
 //! Invariant checked: a write replaces what its client had read, by the context, and nothing else.
 //! So a read that must see a put (`visibility.rs`) returns its value, unless a write of a client that had
 //! read it may have replaced it; a read that must see a write returns nothing that this write
-//! replaced; and no read returns both.
+//! replaced; and no read returns both, unless every copy of that write may be lost and one of them was damaged.
 //!
 //! What a client had read is derived from the history alone, not from the context's bytes: the
 //! values in the reply, and those that they had replaced. A delete without a context replaces what
@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Violation;
 use super::ledger::{Ledger, Write};
 use super::visibility::Visibility;
-use crate::history::{Call, Event, EventId, History, ValueId};
+use crate::history::{Call, Event, EventId, History, Mark, ValueId};
 
 /// Which writes replaced which values.
 #[derive(Debug)]
@@ -102,6 +102,17 @@ fn known_after(history: &History, event: Option<EventId>) -> Vec<ValueId> {
     }
 }
 
+/// Whether a write may remain only in an earlier state of a damaged replica. A rebuild cannot tell what that state had
+/// replaced, so it keeps the other replicas' values too.
+fn may_be_salvaged(history: &History, write: &Write, read: &Event) -> bool {
+    let is_damage = |mark: &Mark| {
+        matches!(*mark, Mark::Damaged { range, at, .. }
+            if (write.invoked..=read.returned).contains(&at)
+                && history.placement.tokens.get(&read.key).is_some_and(|it| range.contains(*it)))
+    };
+    history.marks.iter().any(is_damage) && write.survival.during(0, read.returned).total == 0
+}
+
 /// Returns all violations.
 #[must_use]
 pub fn check(history: &History) -> Vec<Violation> {
@@ -127,7 +138,7 @@ pub fn check(history: &History) -> Vec<Violation> {
             {
                 report(format!("value {value} of event {} is missing: {reason}", write.id));
             }
-            if is_shown || reason.is_some() {
+            if reason.is_some() || (is_shown && !may_be_salvaged(history, write, event)) {
                 for value in replacements.replaced_by(write.id).filter(|v| shown.contains(v)) {
                     let why = reason.map_or("it is shown as well".to_owned(), |r| r.to_string());
                     report(format!("value {value}, which event {} replaced: {why}", write.id));
@@ -140,9 +151,13 @@ pub fn check(history: &History) -> Vec<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::toy::{Bug, caught, clean};
+    use annulus_engine::model::{Dot, Timestamp, Token, TokenRange};
+    use annulus_net::wire::fields::Version;
+
+    use super::super::toy::{Bug, caught, clean, generate};
     use super::*;
     use crate::history::Mode;
+    use crate::history::{Answer, Expect, Reading, Receipt, Seen, origin_of};
 
     #[test]
     fn valid_histories_pass() {
@@ -164,5 +179,47 @@ mod tests {
     #[test]
     fn resurrected_value_is_caught() {
         caught(check, Mode::Siblings, Bug::ForgetReplaced);
+    }
+
+    /// Seed 1892000000000910 of `tables`.
+    #[test]
+    fn replaced_value_may_return_only_if_damage_took_the_last_copy_of_its_replacement() {
+        let version = |value: ValueId| Version {
+            timestamp: Timestamp(5),
+            dot: Dot { origin: origin_of(0), sequence: value },
+        };
+        let event = |invoked, call, answer| Event {
+            client: 0,
+            key: 0,
+            node: 0,
+            invoked,
+            returned: invoked + 1,
+            call,
+            answer,
+        };
+        let put = |invoked, value, after| {
+            let receipt = Receipt { version: version(value), acks: 2, primary: 2, durable: 2 };
+            let call = Call::Put { value, after, expect: Expect::Always, ttl_ms: 0 };
+            event(invoked, call, Answer::Written(receipt))
+        };
+        let values = [1, 2].map(|value| Seen { value, version: version(value), expiry_ms: 0 });
+        let both = Reading { values: values.into(), as_of: Timestamp(0), answers: 1, primaries: 1 };
+        let passes = |marks: &[Mark]| {
+            let mut history = generate(1, Mode::Siblings, None);
+            let read = event(40, Call::Get, Answer::Values(both.clone()));
+            history.events = vec![put(10, 1, None), put(20, 2, Some(0)), read];
+            history.placement.tokens.insert(0, Token(7));
+            history.marks = marks.to_vec();
+            check(&history).is_empty()
+        };
+        let lost = |node| Mark::DiskLost { node, at: 31 };
+        let damaged = |token| {
+            let range = TokenRange { first: Token(token), last: Token(token) };
+            Mark::Damaged { node: 0, range, at: 30 }
+        };
+        assert!(passes(&[damaged(7), lost(1)]));
+        assert!(!passes(&[damaged(7)]), "another replica has the write");
+        assert!(!passes(&[lost(0), lost(1)]), "a lost disk leaves no earlier state");
+        assert!(!passes(&[damaged(8), lost(0), lost(1)]), "another key is damaged");
     }
 }

@@ -110,7 +110,7 @@ fn may_be_salvaged(history: &History, write: &Write, read: &Event) -> bool {
             if (write.invoked..=read.returned).contains(&at)
                 && history.placement.tokens.get(&read.key).is_some_and(|it| range.contains(*it)))
     };
-    history.marks.iter().any(is_damage) && write.survival.during(0, read.returned).total == 0
+    history.marks.iter().any(is_damage) && !write.survives(read.returned)
 }
 
 /// Returns all violations.

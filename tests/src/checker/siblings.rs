@@ -13,8 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Violation;
 use super::ledger::{Ledger, Write};
+use super::losses::KeyFaults;
 use super::visibility::Visibility;
-use crate::history::{Call, Event, EventId, History, Mark, ValueId};
+use crate::history::{Call, Event, EventId, History, Mark, ValueId, origin_of};
 
 /// Which writes replaced which values.
 #[derive(Debug)]
@@ -103,14 +104,26 @@ fn known_after(history: &History, event: Option<EventId>) -> Vec<ValueId> {
 }
 
 /// Whether a write may remain only in an earlier state of a damaged replica. A rebuild cannot tell what that state had
-/// replaced, so it keeps the other replicas' values too.
+/// replaced, so it keeps the other replicas' values too. Damage to one replica suffices only if that replica coordinated the
+/// write, and the replicas have not converged since.
 fn may_be_salvaged(history: &History, write: &Write, read: &Event) -> bool {
-    let is_damage = |mark: &Mark| {
-        matches!(*mark, Mark::Damaged { range, at, .. }
-            if (write.invoked..=read.returned).contains(&at)
-                && history.placement.tokens.get(&read.key).is_some_and(|it| range.contains(*it)))
+    let period = write.invoked..=read.returned;
+    let is_majority_lost = || {
+        let faults = KeyFaults::of(history, read.key);
+        let mut losses = faults.replica_losses();
+        losses.any(|(at, lost)| period.contains(&at) && lost > history.rules.replicas / 2)
     };
-    history.marks.iter().any(is_damage) && !write.survives(read.returned)
+    let may_be_only_copy = |node, at| {
+        write.version.is_some_and(|it| it.dot.origin == origin_of(node))
+            && history.converged_before(at) < Some(write.stamped_by)
+    };
+    let takes_last_copy = |mark: &Mark| {
+        matches!(*mark, Mark::Damaged { node, range, at }
+            if period.contains(&at)
+                && history.placement.tokens.get(&read.key).is_some_and(|it| range.contains(*it))
+                && (may_be_only_copy(node, at) || is_majority_lost()))
+    };
+    !write.survives(read.returned) && history.marks.iter().any(takes_last_copy)
 }
 
 /// Returns all violations.
@@ -157,7 +170,7 @@ mod tests {
     use super::super::toy::{Bug, caught, clean, generate};
     use super::*;
     use crate::history::Mode;
-    use crate::history::{Answer, Expect, Reading, Receipt, Seen, origin_of};
+    use crate::history::{Answer, Expect, Reading, Receipt, Seen};
 
     #[test]
     fn valid_histories_pass() {
@@ -197,29 +210,33 @@ mod tests {
             call,
             answer,
         };
-        let put = |invoked, value, after| {
-            let receipt = Receipt { version: version(value), acks: 2, primary: 2, durable: 2 };
+        let put = |invoked, value, after, acks| {
+            let receipt = Receipt { version: version(value), acks, primary: acks, durable: acks };
             let call = Call::Put { value, after, expect: Expect::Always, ttl_ms: 0 };
             event(invoked, call, Answer::Written(receipt))
         };
         let values = [1, 2].map(|value| Seen { value, version: version(value), expiry_ms: 0 });
         let both = Reading { values: values.into(), as_of: Timestamp(0), answers: 1, primaries: 1 };
-        let passes = |marks: &[Mark]| {
+        let passes = |acks, marks: &[Mark]| {
             let mut history = generate(1, Mode::Siblings, None);
             let read = event(40, Call::Get, Answer::Values(both.clone()));
-            history.events = vec![put(10, 1, None), put(20, 2, Some(0)), read];
+            history.events = vec![put(10, 1, None, 2), put(20, 2, Some(0), acks), read];
             history.placement.tokens.insert(0, Token(7));
             history.marks = marks.to_vec();
             check(&history).is_empty()
         };
         let lost = |node| Mark::DiskLost { node, at: 31 };
-        let damaged = |token| {
+        let damaged = |node, token| {
             let range = TokenRange { first: Token(token), last: Token(token) };
-            Mark::Damaged { node: 0, range, at: 30 }
+            Mark::Damaged { node, range, at: 30 }
         };
-        assert!(passes(&[damaged(7), lost(1)]));
-        assert!(!passes(&[damaged(7)]), "another replica has the write");
-        assert!(!passes(&[lost(0), lost(1)]), "a lost disk leaves no earlier state");
-        assert!(!passes(&[damaged(8), lost(0), lost(1)]), "another key is damaged");
+        assert!(passes(2, &[damaged(0, 7), lost(1)]));
+        assert!(passes(2, &[damaged(1, 7), lost(0)]));
+        assert!(passes(1, &[damaged(0, 7)]));
+        assert!(!passes(2, &[damaged(0, 7)]), "another replica has the write");
+        assert!(!passes(2, &[lost(0), lost(1)]), "a lost disk leaves no earlier state");
+        assert!(!passes(2, &[damaged(0, 8), lost(0), lost(1)]), "another key is damaged");
+        assert!(!passes(1, &[Mark::Converged { at: 25 }, damaged(0, 7)]), "all replicas had it");
+        assert!(!passes(1, &[damaged(1, 7), lost(1)]), "the coordinator is intact");
     }
 }

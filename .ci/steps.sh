@@ -96,7 +96,9 @@ print(*options - {"--test=processes", "--test=simulation"})')"
 }
 
 # extended_process_tests [FILTER...]
-extended_process_tests() {
+extended_process_tests() { ignored_process_tests --skip intermediate_releases "$@"; }
+
+ignored_process_tests() {
     local runner=()
     need curl ip:iproute2 mkfs.ext4:e2fsprogs openssl redis-server
     compgen -G '/var/lib/apt/lists/*_Packages*' >/dev/null || locked apt as_root apt-get update -qq

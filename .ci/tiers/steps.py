@@ -170,6 +170,7 @@ STEPS = (
 # Too slow for the full run. The VM is emulated.
 RELEASE_ONLY = (
     client_suite("frameworks"),
+    Step("intermediate-releases", Lane.MAIN, "ignored_process_tests intermediate_releases"),
     Step("vm", Lane.MAIN, 'tests/vm/run.sh "$built"'),
     Step("ycsb", Lane.MAIN, 'bench/ycsb/check.sh "$built/annulus"'),
 )

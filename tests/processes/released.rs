@@ -253,10 +253,27 @@ fn old_client(program: &Path, server: &Server, name: &str) {
 #[test]
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn released_clusters_upgrade_under_writes_and_can_roll_back() {
+    upgrade_from_each(&[release(1), newest_release()]);
+}
+
+/// Only `.ci/run release` runs this test.
+#[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
+fn intermediate_releases_upgrade_and_plan_moves() {
     let releases = releases();
+    let intermediate = &releases[1..releases.len() - 1];
+    upgrade_from_each(intermediate);
+    intermediate[1..].iter().for_each(|old| move_partitions(Some(old), None));
+}
+
+fn newest_release() -> PathBuf {
+    releases().pop().unwrap()
+}
+
+fn upgrade_from_each(releases: &[PathBuf]) {
     // In parallel, because they mostly wait. A failure names its thread.
     thread::scope(|scope| {
-        for old in &releases {
+        for old in releases {
             let named = thread::Builder::new().name(format!("upgrade from {}", old.display()));
             named.spawn_scoped(scope, || upgrade_from(old)).unwrap();
         }
@@ -377,30 +394,34 @@ fn list_with_a_node_of_the_second_release_keeps_its_formats_and_placement() {
 #[test]
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn partitions_move_between_this_release_and_earlier_ones() {
-    let [second, third, fourth] = [2, 3, 4].map(release);
-    let planners = [&second, &third, &fourth].map(|old| (Some(&**old), None));
-    for (planner, other) in planners.into_iter().chain([(None, Some(&*second))]) {
-        let dir = scratch();
-        let node = |name: &str, program| {
-            let peer = format!("127.0.0.1:{}", free_ports(1, 1));
-            let setup = Setup::new(dir.path().join(name)).with("shards", "2").running(program);
-            (setup.with("partition-bits", "6").with("peer-listen", &peer), peer)
-        };
-        // A cluster that is bootstrapped from a list of one node stays at the lowest format version.
-        let (first, peer) = node("first", planner);
-        let first = first.with("join", &peer).start();
-        let store = namespace(&[&first], "default");
-        let keys = || (0..100).map(|key| format!("key-{key}"));
-        keys().for_each(|key| drop(store.put(key.as_bytes(), b"v").unwrap()));
-        let join = |name, program| node(name, program).0.with("join", &first.client.to_string());
-        let refused = join("larger", None).with("shards", "3").refusal();
-        assert!(refused.stderr.contains("another number requires format version"), "{refused:?}");
-        let others = [join("second", other).start(), join("third", planner).start()];
-        eventually("all three have their share", SETTLED, || first.is_settled(3));
-        drop(first.kill_nine());
-        let store = namespace(&[&others[0], &others[1]], "default");
-        assert!(keys().all(|key| values(&store, &key).len() == 1));
-    }
+    let second = release(2);
+    move_partitions(Some(&second), None);
+    move_partitions(Some(&newest_release()), None);
+    move_partitions(None, Some(&second));
+}
+
+/// Two nodes join a first one. `None` stands for this version.
+fn move_partitions(planner: Option<&Path>, other: Option<&Path>) {
+    let dir = scratch();
+    let node = |name: &str, program| {
+        let peer = format!("127.0.0.1:{}", free_ports(1, 1));
+        let setup = Setup::new(dir.path().join(name)).with("shards", "2").running(program);
+        (setup.with("partition-bits", "6").with("peer-listen", &peer), peer)
+    };
+    // A cluster that is bootstrapped from a list of one node stays at the lowest format version.
+    let (first, peer) = node("first", planner);
+    let first = first.with("join", &peer).start();
+    let store = namespace(&[&first], "default");
+    let keys = || (0..100).map(|key| format!("key-{key}"));
+    keys().for_each(|key| drop(store.put(key.as_bytes(), b"v").unwrap()));
+    let join = |name, program| node(name, program).0.with("join", &first.client.to_string());
+    let refused = join("larger", None).with("shards", "3").refusal();
+    assert!(refused.stderr.contains("another number requires format version"), "{refused:?}");
+    let others = [join("second", other).start(), join("third", planner).start()];
+    eventually("all three have their share", SETTLED, || first.is_settled(3));
+    drop(first.kill_nine());
+    let store = namespace(&[&others[0], &others[1]], "default");
+    assert!(keys().all(|key| values(&store, &key).len() == 1));
 }
 
 /// After losing a part of its log, a single node of that release numbered its writes like those of

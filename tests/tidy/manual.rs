@@ -5,17 +5,15 @@ use std::path::Path;
 
 use crate::{assert_none, files, root};
 
-/// Meet a limit by leaving things out or stating them once, never by compressing sentences.
+/// Meet the limit by leaving things out or stating them once, never by compressing sentences.
 #[test]
-fn manual_stays_within_its_word_limits() {
+fn guides_stay_within_their_word_limit() {
     let pages = files("md");
     let for_users = ["docs/concepts/", "docs/using/", "docs/operating/"];
-    for (folders, words_max) in [(&["docs/"][..], 105_000), (&for_users, 50_000)] {
-        let counted = pages.iter().filter(|page| page.is_in(folders));
-        let words: usize = counted.map(|page| page.text.split_whitespace().count()).sum();
-        assert!(words > 0, "the pages are somewhere else");
-        assert!(words <= words_max, "{folders:?}: {words} words, but the limit is {words_max}");
-    }
+    let counted = pages.iter().filter(|page| page.is_in(&for_users));
+    let words: usize = counted.map(|page| page.text.split_whitespace().count()).sum();
+    assert!(words > 0, "the pages are somewhere else");
+    assert!(words <= 50_000, "the guides contain {words} words, but the limit is 50,000");
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod availability;
 mod breakdowns;
 mod clocks;
 mod cluster;
+mod damage;
 mod drives;
 mod engine_concurrent;
 mod engine_crash;

@@ -20,12 +20,14 @@
 //! `async` functions, `monitor.rs` the faults and the readiness of nodes.
 //! `observer.rs` records what clients cannot see, and `planted.rs` has bugs that test the checkers.
 //! `drives.rs` has the faults of single drives, and `hedging.rs` the clients that hedge.
+//! `damage.rs` damages files, and `survey.rs` finds the records that a disk still has.
 //! Nodes are numbered from 0; as origins of writes, from 1.
 
 mod archives;
 mod backups;
 mod burst;
 mod client;
+mod damage;
 mod drive;
 pub(crate) mod driver_support;
 mod drives;
@@ -49,6 +51,7 @@ mod restores;
 mod scans;
 pub(crate) mod scripted;
 mod services;
+mod survey;
 pub(crate) mod users;
 mod watcher;
 mod wires;
@@ -68,6 +71,7 @@ use annulus_node::ConnectionKey;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metrics::ShardSnapshot;
 use client::Client;
+pub use damage::{Aim, Damage};
 pub use drives::{DriveEvent, DriveStats};
 pub use feed::FeedOptions;
 use hedging::HedgingClients;
@@ -83,6 +87,7 @@ pub use planted::PlantedBug;
 use redis::RedisClients;
 pub use redis::RedisOptions;
 use restores::DiskCopy;
+pub use survey::StoredRecord;
 use wires::Streams;
 
 use crate::calls::{CallMix, PlannedCall};

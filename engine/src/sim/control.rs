@@ -51,6 +51,14 @@ impl SimDisk {
         fork
     }
 
+    /// A copy without anything that a power failure could lose. This disk is not affected.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn durable_copy_onto(&self, runtime: &SimRuntime) -> SimDisk {
+        let names = self.shared.names.borrow().durable_copy();
+        SimDisk::with_names(runtime, self.shared.options, names, self.shared.next_inode.get())
+    }
+
     /// From now on, each open reports a random alignment from 512 to 4,096 bytes, also after a
     /// crash or a fork.
     #[doc(hidden)]
@@ -211,6 +219,13 @@ impl SimDisk {
         assert!(byte < self.inode(path).borrow().live.len(), "the bit is in the file");
         // The durable copy may be shorter.
         self.damage(path, |bytes| bytes.get_mut(byte).into_iter().for_each(|it| *it ^= mask));
+    }
+
+    /// Makes every read of the physical sector of 4,096 bytes at this offset fail with EIO, also after a crash or a
+    /// fork, until the sector is written again.
+    #[doc(hidden)]
+    pub fn break_sector(&self, path: &Path, offset: u64) {
+        self.inode(path).borrow_mut().make_unreadable(to_usize(offset));
     }
 
     /// Replaces bytes of the file in place; it does not grow.

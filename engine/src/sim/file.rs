@@ -62,7 +62,8 @@ impl SimFile {
             }
             buf
         };
-        if disk.end(Op::Read, verdict).await {
+        let is_readable = self.inode.borrow().is_readable(to_usize(offset), len);
+        if disk.end(Op::Read, verdict).await && is_readable {
             Ok(buf)
         } else {
             Err(self.failure_at(Op::Read, offset, EIO))

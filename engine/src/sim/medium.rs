@@ -6,7 +6,7 @@
 //! al., OSDI 2014, found what real file systems reorder).
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -47,6 +47,8 @@ pub(super) struct Inode {
     pages_taken: u64,
     /// What each sector held before it was last overwritten.
     former: BTreeMap<usize, Vec<u8>>,
+    /// Pages whose reads fail until they are written again.
+    unreadable: BTreeSet<usize>,
 }
 
 pub(super) type InodeRef = Rc<RefCell<Inode>>;
@@ -61,6 +63,7 @@ impl Inode {
         self.note_pages(&change);
         if let Change::Write { offset, bytes } = &change {
             self.keep_former(*offset, bytes.len());
+            self.unreadable.retain(|page| !page_range(*offset, bytes.len()).contains(page));
         }
         apply(&mut self.live, &change);
         self.next_sequence += 1;
@@ -166,6 +169,7 @@ impl Inode {
             pages,
             pages_taken: 0,
             former: self.former.clone(),
+            unreadable: self.unreadable.clone(),
         };
         survivor.count_pages();
         survivor
@@ -177,6 +181,14 @@ impl Inode {
         damage(&mut self.durable);
         self.pages.resize(page_range(0, self.live.len()).len(), true);
         self.count_pages();
+    }
+
+    pub(super) fn make_unreadable(&mut self, offset: usize) {
+        self.unreadable.extend(page_range(offset, 1));
+    }
+
+    pub(super) fn is_readable(&self, offset: usize, len: usize) -> bool {
+        self.unreadable.range(page_range(offset, len)).next().is_none()
     }
 
     fn count_pages(&mut self) {
@@ -458,6 +470,11 @@ impl Names {
     pub(super) fn copy(&self) -> Names {
         let all = Names { durable: self.live.clone(), ..Names::default() };
         all.survivor_of(&mut Rng::new(0), Some(CrashMode::Kind))
+    }
+
+    /// The names and bytes that every crash leaves.
+    pub(super) fn durable_copy(&self) -> Names {
+        self.survivor_of(&mut Rng::new(0), Some(CrashMode::Cruel))
     }
 
     /// Adds a name durably, without an operation.

@@ -193,6 +193,10 @@ impl SimCluster {
         if files.lineages.is_empty() {
             files.lineages = hosts.iter().map(|it| Lineage::new(it.directory.created_us)).collect();
         }
+        // The server does this for `--accept-loss`.
+        if files.stage == Stage::Complete && hosts.iter().any(Host::has_damaged_log) {
+            files.stage = Stage::Rebuilding;
+        }
         let drive_of = |shards: &[Host]| {
             let numbers = shards.iter().map(|it| it.address.shard).collect();
             Drive::new(shards[0].disk.clone(), shards[0].runtime.clone(), numbers)

@@ -6,7 +6,7 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ use annulus_cluster::{NodeId, Topology};
 use annulus_engine::Result;
 use annulus_engine::disk::Disk as _;
 use annulus_engine::identity::Identity;
+use annulus_engine::log::OnDamage;
 use annulus_engine::model::PartitionId;
 use annulus_engine::model::causality::ContextSecret;
 use annulus_engine::model::{Instant, NodeClock, WallMicros};
@@ -156,6 +157,10 @@ pub(super) struct Host {
     start_sequence_max: u64,
     /// Whether its disk has missed a start of the node, whose votes it must then not use.
     pub(super) has_outdated_votes: bool,
+    /// The creation time of a directory whose log is damaged. An operator starts it with `--accept-loss`.
+    pub(super) damaged_log: Option<u64>,
+    /// Tables of which some reads return a wrong bit.
+    pub(super) flaky_tables: Vec<PathBuf>,
     /// When it next publishes its state.
     pub(super) next_note: Instant,
     /// A loop iteration may have something to do.
@@ -194,6 +199,8 @@ impl Host {
             directory: ShardDirectory { created_us: created.0, boot_epoch: 0 },
             start_sequence_max: 0,
             has_outdated_votes: false,
+            damaged_log: None,
+            flaky_tables: Vec::new(),
             next_note: Instant(0),
             dirty: false,
             timeout: None,
@@ -210,6 +217,10 @@ impl Host {
         self.directory = ShardDirectory { created_us, boot_epoch: 0 };
         self.boots.own = BootList::default();
         WallMicros(created_us)
+    }
+
+    pub(super) fn has_damaged_log(&self) -> bool {
+        self.damaged_log == Some(self.directory.created_us)
     }
 
     pub(super) fn is_down(&self) -> bool {
@@ -327,9 +338,10 @@ impl Host {
         let first = first.expect("only members are started");
         let (generations, recalls) = (Rc::clone(&common.generations), common.recalls);
         let ingested_bytes_min = common.ingested_bytes_min;
+        let on_damage = if self.has_damaged_log() { OnDamage::Accept } else { OnDamage::Refuse };
         self.runtime.spawn(Class::Foreground, async move {
             let open = async {
-                let shard = open(disk, runtime, &identity, options).await?;
+                let shard = open(disk, runtime, &identity, options, on_damage).await?;
                 if let Some(bytes) = ingested_bytes_min {
                     shard.set_ingested_bytes_min(bytes);
                 }
@@ -376,6 +388,7 @@ impl Host {
                 let opened = slot.borrow_mut().take()?;
                 match opened {
                     Ok((shard, services)) => {
+                        self.damaged_log.take_if(|it| *it == self.directory.created_us);
                         self.begin_boot(shard.recovered().0);
                         let options = self.server_options(common, &services);
                         let mut server = ShardServer::new(shard, self.runtime.clone(), options);
@@ -578,11 +591,15 @@ async fn open(
     runtime: SimRuntime,
     identity: &Identity,
     options: Options,
+    on_damage: OnDamage,
 ) -> Result<SimShard> {
     disk.create_dir(Path::new("data")).await?;
     disk.sync_dir(Path::new("")).await?;
-    let dir = Path::new("data").join(format!("shard-{:03}", identity.shard));
-    Shard::open(disk, runtime, &dir, identity, options, None).await
+    Shard::open_with(disk, runtime, &shard_dir(identity), identity, options, None, on_damage).await
+}
+
+pub(super) fn shard_dir(identity: &Identity) -> PathBuf {
+    Path::new("data").join(format!("shard-{:03}", identity.shard))
 }
 
 /// The node's id in the cluster: from 1.

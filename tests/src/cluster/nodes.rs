@@ -290,6 +290,7 @@ impl SimCluster {
         for node in 0..self.node_count() {
             self.resume(node);
             (0..self.shard_count(node)).for_each(|shard| self.heal_disk(node, shard));
+            self.nodes[node as usize].hosts.iter_mut().for_each(|it| it.flaky_tables.clear());
             self.nodes[node as usize].ailing = false;
             self.set_clock(node, 0);
         }

@@ -335,3 +335,27 @@ fn observer_sees_the_state_before_and_after_each_change() {
     assert_eq!((seen[0].1, seen[3].1), (1, 2));
     assert!(!world.disk.is_dead());
 }
+
+#[test]
+fn broken_sector_fails_reads_across_crashes_until_it_is_written() {
+    let mut world = world(1);
+    world.durable_file("a", 1, 3 * 4096);
+    world.disk.break_sector(&path("a"), 5000);
+    world.disk = world.disk.crash(1);
+    let file = world.executor.run(world.disk.open(&path("a"), OpenMode::Write)).unwrap();
+    let is_readable = |offset, len| world.executor.run(file.read_at(offset, len)).is_ok();
+    assert!(is_readable(0, 4096) && is_readable(8192, 4096));
+    assert!(!is_readable(7680, 512) && !is_readable(0, 3 * 4096));
+    world.write(&file, 4096, 2, 4096);
+    assert!(is_readable(0, 3 * 4096));
+}
+
+#[test]
+fn durable_copy_lacks_unsynced_writes() {
+    let world = world(1);
+    let file = world.durable_file("a", 1, 512);
+    world.write(&file, 0, 2, 512);
+    let copy = world.disk.durable_copy_onto(&world.executor.runtime());
+    assert_eq!(copy.read_file(&path("a")).unwrap(), [1; 512]);
+    assert_eq!(world.disk.read_file(&path("a")).unwrap(), [2; 512]);
+}

@@ -1,0 +1,192 @@
+//! Damages the tables and logs of any node.
+//!
+//! Invariant: the records that a fault has destroyed are the difference between two surveys of the disk, before and
+//! after it. The node learns of the damage only by reading its files.
+
+use std::collections::BTreeMap;
+
+use annulus_engine::model::{NamespaceId, Timestamp, Token, TokenRange};
+use annulus_engine::runtime::{Class, Runtime as _};
+use annulus_engine::shard::ScanRequest;
+use annulus_engine::sim::{Fault, Op, Rng, Rule, SimDisk};
+
+use super::SimCluster;
+use super::history_log::key_name;
+use super::survey::{StoredBlock, StoredRecord, Survey};
+use crate::network::ShardAddress;
+use crate::workload::HASH_SEED;
+
+/// The size of a table's footer, and the unit of its other sections, in bytes.
+const SECTION_BYTES: u64 = 512;
+
+/// What happens to the file that contains a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Damage {
+    /// A bit of the record's block flips.
+    Block,
+    /// Every read of a sector of that block fails with EIO. The sector can also contain other parts of the table.
+    Sector,
+    /// A bit flips between the table's blocks and its footer. The node can rebuild a filter or an index.
+    Section,
+    /// A few reads of the table return a wrong bit, although the file is intact.
+    FlakyReads,
+    /// The node is killed, and a bit of the table's footer flips, so the next start loses the whole table.
+    Footer,
+    /// The node is killed, and a bit of the record flips in the log. The next start uses `--accept-loss`.
+    Log,
+}
+
+/// Selects a record among those in tables, or for [`Damage::Log`] among those in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Aim {
+    /// The newest record of this key.
+    Key(NamespaceId, u32),
+    /// The newest record of a random key. A key with a recent write is more likely.
+    Random,
+}
+
+impl SimCluster {
+    /// Damages a file of a node, which may be running or down. Returns the records that are no longer intact, which are
+    /// none if `aim` selects no record.
+    pub fn damage(&mut self, node: u32, damage: Damage, aim: Aim) -> Vec<StoredRecord> {
+        if matches!(damage, Damage::Footer | Damage::Log) {
+            self.kill(node);
+        }
+        let mut rng = Rng::new(self.rng.next_u64());
+        let surveys: Vec<Survey> = (0..self.shard_count(node))
+            .map(|shard| self.survey(ShardAddress { node, shard }))
+            .collect();
+        let Some(victim) = choose(&surveys, damage, aim, &mut rng) else { return Vec::new() };
+        let (address, before) =
+            (ShardAddress { node, shard: victim.shard }, &surveys[victim.shard as usize]);
+        match victim.block {
+            Some(block) => self.damage_block(address, damage, block, &mut rng),
+            None => self.damage_log(address, victim.record),
+        }
+        let after = self.survey(address);
+        let blocks: Vec<_> = before.blocks.iter().filter(|it| !after.blocks.contains(it)).collect();
+        let logged = before.logged.iter().filter(|it| !after.logged.contains(it));
+        let destroyed: Vec<_> =
+            blocks.iter().flat_map(|it| &it.records).chain(logged).cloned().collect();
+        let tokens: Vec<TokenRange> = match damage {
+            Damage::Log if after.is_log_damaged => vec![TokenRange::FULL],
+            _ => blocks.iter().map(|it| it.tokens).collect(),
+        };
+        let (file, count) = (victim.block.map(|it| &it.table), destroyed.len());
+        self.note(format!("{damage:?} of {address:?}: {count} records, {file:?}, {tokens:x?}"));
+        destroyed
+    }
+
+    /// Makes a running node scan each of its partitions up to the first damage. Unlike a repair, that does not compare
+    /// the replicas, which could hide a wrong rebuild.
+    pub fn discover_damage(&mut self, node: u32) {
+        let (partitioning, count) = (self.partitioning(), self.shard_count(node));
+        let newest = self.common.generations.borrow().newest().expect("they began with one");
+        for partition in newest.placement_groups().partitions(partitioning) {
+            let host =
+                &self.nodes[node as usize].hosts[partitioning.shard_of(partition, count) as usize];
+            let Some(shard) = host.shard() else { continue };
+            host.runtime.spawn(Class::Background, async move {
+                let (range, newer_than) = (partition.range(partitioning.bits), Timestamp::ZERO);
+                let request = ScanRequest { range, after: None, namespace: None, newer_than };
+                // The shard records the damage that makes a scan fail.
+                let _ = shard.scan(&request, &mut |_| true).await;
+            });
+        }
+    }
+
+    fn damage_block(
+        &mut self,
+        ShardAddress { node, shard }: ShardAddress,
+        damage: Damage,
+        StoredBlock { table, bytes, .. }: &StoredBlock,
+        rng: &mut Rng,
+    ) {
+        let disk = self.disk(node, shard).clone();
+        // Compaction may have removed the table, and not synced the directory yet.
+        let Some(file) = disk.read_file(table) else { return };
+        let footer = file.len() as u64 - SECTION_BYTES;
+        let mut flip = |first, end| disk.flip_bit(table, rng.between(first * 8, end * 8 - 1));
+        match damage {
+            Damage::Block => flip(bytes.start, bytes.end),
+            Damage::Section => flip(footer - 3 * SECTION_BYTES, footer),
+            Damage::Footer => flip(footer, footer + SECTION_BYTES),
+            Damage::Sector => disk.break_sector(table, bytes.start),
+            Damage::FlakyReads => {
+                let rule = Rule::nth(Op::Read, rng.between(1, 3), Fault::FlipBit);
+                let rule = rule.on(&table.to_string_lossy()).times(rng.between(1, 4));
+                self.inject_disk_fault(node, shard, rule);
+                self.nodes[node as usize].hosts[shard as usize].flaky_tables.push(table.clone());
+            }
+            Damage::Log => unreachable!("the log has no blocks"),
+        }
+    }
+
+    /// Does nothing if the record is so recent that no file proves its sync. Its damage would look like a torn write.
+    fn damage_log(&mut self, address: ShardAddress, record: &StoredRecord) {
+        let disk = self.disk(address.node, address.shard).clone();
+        flip_in_log(&disk, record, 0);
+        if self.survey(address).is_log_damaged {
+            let host = &mut self.nodes[address.node as usize].hosts[address.shard as usize];
+            host.damaged_log = Some(host.directory.created_us);
+        } else {
+            flip_in_log(&disk, record, 1);
+        }
+    }
+}
+
+/// The record at which a fault aims.
+#[derive(Clone, Copy)]
+struct Victim<'a> {
+    shard: u32,
+    /// `None` in the log.
+    block: Option<&'a StoredBlock>,
+    record: &'a StoredRecord,
+}
+
+fn choose<'a>(
+    surveys: &'a [Survey],
+    damage: Damage,
+    aim: Aim,
+    rng: &mut Rng,
+) -> Option<Victim<'a>> {
+    let mut candidates = Vec::new();
+    for (shard, survey) in (0..).zip(surveys) {
+        if damage == Damage::Log {
+            let logged = survey.logged.iter();
+            candidates.extend(logged.map(|record| Victim { shard, block: None, record }));
+            continue;
+        }
+        for block in &survey.blocks {
+            let records = block.records.iter();
+            candidates.extend(records.map(|record| Victim { shard, block: Some(block), record }));
+        }
+    }
+    candidates.sort_by_key(|it| it.record.version);
+    let newest: BTreeMap<_, _> =
+        candidates.iter().map(|it| ((it.record.namespace, it.record.token), *it)).collect();
+    match aim {
+        Aim::Key(namespace, key) => {
+            newest.get(&(namespace, Token::of(namespace, &key_name(key), HASH_SEED))).copied()
+        }
+        Aim::Random if newest.is_empty() => None,
+        Aim::Random => {
+            let newest: Vec<_> = newest.into_values().collect();
+            let drawn = [(); 3].map(|()| newest[rng.index(newest.len())]);
+            drawn.into_iter().max_by_key(|it| it.record.version)
+        }
+    }
+}
+
+/// Flips the lowest bit of the record's token, where the log has that token XOR `flipped`.
+fn flip_in_log(disk: &SimDisk, record: &StoredRecord, flipped: u64) {
+    let header = [record.token.0 ^ flipped, record.version.timestamp.0].map(u64::to_le_bytes);
+    let header = header.as_flattened();
+    let mut segments = disk.files();
+    segments.retain(|(path, _)| path.extension().is_some_and(|it| it == "log"));
+    for (path, _) in segments {
+        let bytes = disk.read_file(&path).expect("it was just listed");
+        let found = (0..).zip(bytes.windows(header.len())).step_by(8).filter(|it| it.1 == header);
+        found.for_each(|(offset, _)| disk.flip_bit(&path, offset * 8));
+    }
+}

@@ -1,0 +1,191 @@
+//! Lists the intact records on the disk of a shard, whether its node runs or not.
+//!
+//! Invariant: it reads a copy of the durable bytes on an executor of its own, so no time passes and the node notices
+//! nothing. It uses only the decoders of the file formats, and never what a shard reports about its damage.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use annulus_engine::Result;
+use annulus_engine::disk::{Disk as _, OpenMode};
+use annulus_engine::identity::Identity;
+use annulus_engine::log::{Control, OnDamage, ReplayItem, replay_with};
+use annulus_engine::model::siblings::KeyState;
+use annulus_engine::model::{Kind, NamespaceId, RecordRef, SeenSet, Token, TokenRange};
+use annulus_engine::recover::{LOG_DIR, log_identity};
+use annulus_engine::sim::{SimDisk, SimExecutor};
+use annulus_engine::sstable::{Table, TableIdentity, file_salt};
+use annulus_engine::tables::manifest::{manifest_name, parse_manifest_name, replay_file};
+use annulus_engine::tables::store::TABLE_DIR;
+use annulus_engine::tables::{Entry, Layout, Owner};
+use annulus_net::wire::fields::Version;
+use annulus_node::with_client_record;
+
+use super::host::{identity, shard_dir};
+use super::{REGISTERS, SimCluster};
+use crate::network::ShardAddress;
+
+/// A record in a table or in the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredRecord {
+    /// The token of its key.
+    pub token: Token,
+    /// Its namespace.
+    pub namespace: NamespaceId,
+    /// Orders the records of a key. For a linearizable key it is the ballot.
+    pub version: Version,
+    /// The writes that it contains, under the versions that clients know. Only siblings are more than one.
+    pub writes: Vec<Version>,
+    partition_generation: u32,
+}
+
+/// An intact block of a live table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct StoredBlock {
+    pub(super) table: PathBuf,
+    pub(super) bytes: Range<u64>,
+    /// The tokens that the index assigns to it.
+    pub(super) tokens: TokenRange,
+    pub(super) records: Vec<StoredRecord>,
+}
+
+/// What is intact on the disk of a shard.
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    pub(super) blocks: Vec<StoredBlock>,
+    /// The records that are only in the log.
+    pub(super) logged: Vec<StoredRecord>,
+    /// Whether the files prove that synced records of the log are missing.
+    pub(super) is_log_damaged: bool,
+    /// By partition, the writes that were merged into the tables.
+    pub(super) seen: Vec<(TokenRange, Rc<SeenSet>)>,
+    /// Partitions, each with its last generation that was dropped.
+    dropped: Vec<(TokenRange, u32)>,
+}
+
+impl SimCluster {
+    /// The intact records of all disks of a node, including hints and records that newer ones hide.
+    #[must_use]
+    pub fn stored_records(&self, node: u32) -> Vec<StoredRecord> {
+        let surveys =
+            (0..self.shard_count(node)).map(|shard| self.survey(ShardAddress { node, shard }));
+        surveys.flat_map(|it| it.records().cloned().collect::<Vec<_>>()).collect()
+    }
+
+    pub(super) fn survey(&self, address: ShardAddress) -> Survey {
+        let host = &self.nodes[address.node as usize].hosts[address.shard as usize];
+        let executor = SimExecutor::new(0);
+        let disk = host.disk.durable_copy_onto(&executor.runtime());
+        host.flaky_tables.iter().for_each(|table| _ = disk.remove_file(table));
+        executor.run(Survey::of(&disk, &identity(address, &self.common)))
+    }
+}
+
+impl Survey {
+    pub(super) fn records(&self) -> impl Iterator<Item = &StoredRecord> {
+        self.blocks.iter().flat_map(|block| &block.records).chain(&self.logged)
+    }
+
+    async fn of(disk: &SimDisk, identity: &Identity) -> Survey {
+        let (dir, owner) = (shard_dir(identity), Owner::of(identity));
+        let mut survey = Survey::default();
+        let Some(layout) = read_layout(disk, &dir, owner).await else { return survey };
+        let bits = identity.partition_bits + layout.splits;
+        for (partition, replica) in layout.replicas.iter() {
+            survey.seen.push((partition.range(bits), Rc::clone(&replica.seen)));
+            survey.dropped.push((partition.range(bits), replica.incarnation - 1));
+        }
+        for entry in layout.entries() {
+            let blocks = read_table(disk, &dir, owner, &layout, entry).await;
+            survey.blocks.extend(blocks.unwrap_or_default());
+        }
+        survey.read_log(disk, identity, &layout).await;
+        let is_dropped = |record: &StoredRecord| {
+            let mut dropped = survey.dropped.iter().filter(|it| it.0.contains(record.token));
+            dropped.any(|(_, generation)| record.partition_generation <= *generation)
+        };
+        let lists = survey.blocks.iter_mut().map(|it| &mut it.records).chain([&mut survey.logged]);
+        lists.for_each(|records| records.retain(|it| !is_dropped(it)));
+        survey
+    }
+
+    async fn read_log(&mut self, disk: &SimDisk, identity: &Identity, layout: &Layout) {
+        let mut bits = identity.partition_bits + layout.splits;
+        let mut visit = |_, item: ReplayItem<'_>| match item {
+            ReplayItem::Record(record) => self.logged.push(StoredRecord::of(&record)),
+            ReplayItem::Control(Control::DropPartition { partition, incarnation }) => {
+                self.dropped.push((partition.range(bits), incarnation));
+            }
+            ReplayItem::Control(Control::Split) => bits += 1,
+            ReplayItem::Control(_) => {}
+        };
+        let (dir, log) = (shard_dir(identity).join(LOG_DIR), log_identity(identity));
+        let (from, accept) = (layout.released.next(), OnDamage::Accept);
+        let end = replay_with(disk, &dir, log, from, accept, &mut visit, &mut || None).await;
+        let end = end.expect("the segments belong to one log");
+        self.is_log_damaged = !end.losses.is_empty() || end.last < layout.logged;
+    }
+}
+
+impl StoredRecord {
+    fn of(record: &RecordRef<'_>) -> StoredRecord {
+        let writes = if record.kind == Kind::Siblings {
+            let state = KeyState::of_record(record).expect("the record has a valid checksum");
+            state.siblings().iter().map(|it| it.version().into()).collect()
+        } else if record.namespace == REGISTERS {
+            vec![with_client_record(record, |it| it.version().into())]
+        } else {
+            vec![record.version().into()]
+        };
+        StoredRecord {
+            token: record.token,
+            namespace: record.namespace,
+            version: record.version().into(),
+            writes,
+            partition_generation: record.incarnation,
+        }
+    }
+}
+
+/// `None` if the shard has not been created yet.
+async fn read_layout(disk: &SimDisk, dir: &Path, owner: Owner) -> Option<Layout> {
+    let names = disk.list(dir).await.ok()?;
+    let id = names.iter().filter_map(|name| parse_manifest_name(name)).max()?;
+    let path = dir.join(manifest_name(id));
+    let file = disk.open(&path, OpenMode::Read).await.expect("it was just listed");
+    Some(replay_file(&file, &path, owner, id).await.expect("no manifest is damaged").layout)
+}
+
+/// Fails if the table cannot be opened.
+async fn read_table(
+    disk: &SimDisk,
+    dir: &Path,
+    owner: Owner,
+    layout: &Layout,
+    entry: &Entry,
+) -> Result<Vec<StoredBlock>> {
+    let id = entry.id();
+    let (path, salt) =
+        (dir.join(TABLE_DIR).join(id.file_name()), file_salt(owner.cluster, owner.shard, id));
+    let file = disk.open(&path, OpenMode::Read).await?;
+    let table = Table::open(file, TableIdentity { id, salt, path: path.clone() }).await?;
+    let (index, mut blocks) = (table.index(), Vec::new());
+    for number in 0..index.block_count() {
+        let (handle, is_last) = (index.handle(number), number + 1 == index.block_count());
+        let last = if is_last { index.last_token() } else { index.first_token(number + 1) };
+        let tokens = TokenRange { first: index.first_token(number), last };
+        let is_live = entry.live.overlaps(&tokens)
+            && layout.condemned_blocks().all(|it| it != (id, handle.offset));
+        if is_live && let Ok(block) = table.read_block(handle).await {
+            let records = block.iter().filter(|it| entry.live.contains(it.token));
+            blocks.push(StoredBlock {
+                table: path.clone(),
+                bytes: handle.offset..handle.offset + u64::from(handle.len),
+                tokens,
+                records: records.map(|it| StoredRecord::of(&it)).collect(),
+            });
+        }
+    }
+    Ok(blocks)
+}

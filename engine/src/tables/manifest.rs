@@ -219,8 +219,8 @@ impl<D: Disk> Manifest<D> {
         self.file.write_at(span.start, buf, WriteMode::Durable).await.1
     }
 
-    /// Makes an edit durable; `after` is the resulting layout. One write, or a roll when the file
-    /// has grown long.
+    /// Makes an edit durable; `after` is the resulting layout. One write and one sync, or a roll
+    /// when the file has grown long.
     ///
     /// # Errors
     /// Disk errors. State: it is unknown whether the edit was written, until the next append returns
@@ -233,7 +233,7 @@ impl<D: Disk> Manifest<D> {
         let bytes = edit.encode_in_steps().await;
         let buf = to_sectors(&bytes, id, self.sequence, self.end, self.file.alignment()).await;
         let size = buf.len() as u64;
-        let (_, written) = self.file.write_at(self.end, buf, WriteMode::Durable).await;
+        let written = extend(&self.file, self.end, buf).await;
         if written.is_err() {
             self.doubtful = true;
             return written;
@@ -363,6 +363,13 @@ fn extent(size: usize, alignment: usize) -> usize {
     (size.div_ceil(PAYLOAD) * 2 * SECTOR).next_multiple_of(alignment)
 }
 
+/// Writes at the end of a file, durably. Linux 6.15 and early 6.16 skip the sync of a direct durable write to a new
+/// extent, so the file is also synced.
+async fn extend<F: File>(file: &F, offset: u64, buf: AlignedBuf) -> Result<()> {
+    file.write_at(offset, buf, WriteMode::Durable).await.1?;
+    file.sync().await
+}
+
 /// Writes a new manifest file; a complete one exists after each step.
 async fn write_whole<D: Disk>(
     disk: &D,
@@ -380,7 +387,7 @@ async fn write_whole<D: Disk>(
     let bytes = layout.encode_in_steps().await;
     let buf = to_sectors(&bytes, salt, sequence, 0, file.alignment()).await;
     let size = buf.len() as u64;
-    let named = match file.write_at(0, buf, WriteMode::Durable).await.1 {
+    let named = match extend(&file, 0, buf).await {
         Ok(()) => disk.rename(&temporary, &path).await,
         Err(error) => Err(error),
     };

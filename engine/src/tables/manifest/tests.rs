@@ -379,3 +379,12 @@ fn damaged_copy(
     assert_eq!(world.disk.read_file(&world.path(1)).as_deref(), Some(whole));
     (copy, layout)
 }
+
+#[test]
+fn append_is_followed_by_a_sync_that_can_fail_it() {
+    let (world, history) = (World::new(1, 512), history(1));
+    let mut manifest = world.create();
+    world.disk.inject(Rule::nth(Op::Sync, 1, Fault::Eio).on(NAME));
+    world.executor.run(manifest.append(&history.edits[0], &history.layouts[1])).unwrap_err();
+    assert!(manifest.is_doubtful());
+}

@@ -7,10 +7,15 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 /// The file systems of these directories belong to the host, and are mounted whether or not a data volume is.
 const SYSTEM_DIRS: [&str; 2] = ["/", "/var"];
+/// The beginnings of the types of file systems whose lookups can wait for a server.
+const REMOTE_TYPES: [&str; 9] =
+    ["9p", "afs", "autofs", "ceph", "cifs", "fuse", "lustre", "nfs", "smb"];
+/// Links in one path, as in Linux.
+const LINKS_MAX: usize = 40;
 
 /// The file system under a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,9 +51,8 @@ fn classify(dir: &Path, fstab: &[u8], mountinfo: &[u8]) -> Mount {
         return Mount::Root;
     }
     let actual = effective_mount(&mounts, dir);
-    // Only the links of the last component matter in practice, and resolving other paths could wait for a network volume.
-    let without_link = |point: PathBuf| if point.is_symlink() { resolved(&point) } else { point };
-    let listed = listed_points(fstab).map(without_link).filter(|point| dir.starts_with(point));
+    let listed = listed_points(fstab).filter_map(|point| without_links(point, dir, &mounts));
+    let listed = listed.filter(|point| dir.starts_with(point));
     let is_of_system = |mount: &MountEntry<'_>| {
         let mut system =
             SYSTEM_DIRS.iter().filter_map(|it| effective_mount(&mounts, Path::new(it)));
@@ -63,6 +67,34 @@ fn classify(dir: &Path, fstab: &[u8], mountinfo: &[u8]) -> Mount {
     }
 }
 
+/// Resolves the links in a path of fstab, even if their targets do not exist. `None` if the path leads into a network
+/// volume that does not contain `dir`, because a lookup there could wait for ever.
+fn without_links(mut path: PathBuf, dir: &Path, mounts: &[MountEntry<'_>]) -> Option<PathBuf> {
+    for _ in 0..=LINKS_MAX {
+        let (mut done, mut rest) = (PathBuf::new(), path.components());
+        let link = loop {
+            match rest.next() {
+                None => return Some(done),
+                Some(Component::ParentDir) => _ = done.pop(),
+                Some(name) => done.push(name),
+            }
+            // `dir` contains no links.
+            if dir.starts_with(&done) {
+                continue;
+            }
+            if done.is_relative() || mounts.iter().any(|it| it.is_remote && it.point == done) {
+                return None;
+            }
+            if let Ok(link) = done.read_link() {
+                break link;
+            }
+        };
+        done.pop();
+        path = done.join(link).join(rest);
+    }
+    None
+}
+
 /// A line of `/proc/self/mountinfo`.
 struct MountEntry<'a> {
     id: &'a [u8],
@@ -72,6 +104,7 @@ struct MountEntry<'a> {
     /// The directory of the file system that appears at `point`.
     root: PathBuf,
     point: PathBuf,
+    is_remote: bool,
 }
 
 impl<'a> MountEntry<'a> {
@@ -79,7 +112,10 @@ impl<'a> MountEntry<'a> {
         let &[id, parent_id, device, root, point, .., options] = fields else { return None };
         let subvolume = options.split(|byte| *byte == b',').find(|it| it.starts_with(b"subvolid="));
         let (root, point) = (path_of(root), path_of(point));
-        Some(MountEntry { id, parent_id, file_system: (device, subvolume), root, point })
+        let kind = fields.iter().skip_while(|it| **it != b"-").nth(1);
+        let is_remote =
+            kind.is_some_and(|kind| REMOTE_TYPES.iter().any(|it| kind.starts_with(it.as_bytes())));
+        Some(MountEntry { id, parent_id, file_system: (device, subvolume), root, point, is_remote })
     }
 
     /// Whether `other` shows a directory of this mount. A container's volume can share the device of the container's
@@ -167,6 +203,38 @@ mod tests {
             assert_eq!(classify(Path::new(dir), fstab, mounted), expected, "{dir}");
         }
         assert_eq!(classify(Path::new("/w/node"), fstab, b""), Mount::Root);
+    }
+
+    #[test]
+    fn links_in_listed_paths_are_resolved_outside_network_volumes() {
+        let scratch = tempfile::tempdir().unwrap();
+        let root = scratch.path().canonicalize().unwrap();
+        for dir in ["var/mnt", "other/deep", "nfs"] {
+            std::fs::create_dir_all(root.join(dir)).unwrap();
+        }
+        for (link, target) in [
+            ("mnt", "var/mnt"),
+            ("other/deep/up", "../../mnt"),
+            ("dangling", "mnt/v"),
+            ("loop", "loop"),
+            ("nfs/link", "../mnt"),
+        ] {
+            std::os::unix::fs::symlink(target, root.join(link)).unwrap();
+        }
+        let mounted =
+            format!("1 1 8:1 / / rw - ext4 r rw\n2 1 0:9 / {}/nfs rw - nfs4 s rw", root.display());
+        let (missing, dir) = (Mount::Missing(root.join("var/mnt/v")), root.join("var/mnt/v/data"));
+        for (listed, expected) in [
+            ("mnt/v", &missing),
+            ("other/deep/up/v/", &missing),
+            ("dangling", &missing),
+            ("mnt/w", &Mount::Root),
+            ("loop/v", &Mount::Root),
+            ("nfs/link/v", &Mount::Root),
+        ] {
+            let fstab = format!("/dev/a {}/{listed} ext4", root.display());
+            assert_eq!(&classify(&dir, fstab.as_bytes(), mounted.as_bytes()), expected, "{listed}");
+        }
     }
 
     /// How `/var/lib/a` is classified without and with an entry in fstab. The options of the mounts are abridged.

@@ -14,6 +14,8 @@ pub mod disk;
 pub mod driver;
 pub mod error;
 pub mod identity;
+#[doc(hidden)]
+pub mod internal;
 pub mod io_backend;
 pub mod journal;
 pub mod kernel;

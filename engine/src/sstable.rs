@@ -24,6 +24,7 @@
 //! values as they are stored (`stored.rs`).
 
 pub mod block;
+pub(crate) mod check;
 mod codec;
 mod file_cache;
 pub mod filter;

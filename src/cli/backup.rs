@@ -199,6 +199,7 @@ fn row(backup: &Backup) -> Value {
         "missing_nodes": backup.missing_nodes,
         "incomplete_namespaces": backup.incomplete_namespaces(),
         "damaged_namespaces": backup.damaged_namespaces,
+        "damaged_nodes": backup.damaged_nodes,
         "has_users": backup.users.is_some(),
     })
 }
@@ -213,6 +214,12 @@ fn print_summary(summary: &BackupSummary, is_json: bool) -> Outcome {
             "node {node} is down, or cannot write to a disk; other nodes had every write that was \
              acknowledged at its namespace's consistency level"
         ));
+    }
+    if is_complete && !summary.backup.damaged_nodes.is_empty() {
+        print_error(
+            "the backup is exact despite the damaged data; other nodes had every write that was acknowledged \
+             at its namespace's consistency level",
+        );
     }
     for damage in &summary.repaired {
         print_error(&format!("{damage}; the table was copied again"));
@@ -378,16 +385,17 @@ fn check(wanted: &StoredBackupArguments) -> Outcome {
         };
         let verified = verify(&target, &backup, &bar).await?;
         let (files, wrong) = (verified.files, verified.wrong.clone());
+        let damaged = verified.damaged_namespaces.clone();
         if wrong.is_empty()
             && (&wanted.backup, &wanted.cluster) == (&None, &None)
             && let Some(refusal) = verified.latest_refusal(&target, &backup).await
         {
             bar.suspend(|| print_error(&format!("warning: {refusal}")));
         }
-        Ok((backup, files, wrong))
+        Ok((backup, files, wrong, damaged))
     });
     bar.finish_and_clear();
-    let (backup, files, wrong) = checked?;
+    let (backup, files, wrong, damaged) = checked?;
     let incomplete = backup.incomplete_namespaces();
     let mut output = Output::stdout();
     let printed = match wanted.json {
@@ -397,7 +405,7 @@ fn check(wanted: &StoredBackupArguments) -> Outcome {
             "files": files,
             "wrong": wrong,
             "incomplete_namespaces": incomplete,
-            "damaged_namespaces": backup.damaged_namespaces,
+            "damaged_namespaces": damaged,
         })),
         false => {
             use std::io::Write as _;
@@ -415,7 +423,12 @@ fn check(wanted: &StoredBackupArguments) -> Outcome {
     finish(output, printed)?;
     backup.incompleteness().iter().for_each(|what| print_error(what));
     backup.damage_error().iter().for_each(|error| print_error(&error.to_string()));
-    let is_whole =
-        wrong.is_empty() && incomplete.is_empty() && backup.damaged_namespaces.is_empty();
+    if damaged != backup.damaged_namespaces {
+        print_error(&format!(
+            "a restore of `{}` may lack writes, because too few replicas are intact in this backup. Make a new backup",
+            damaged.join("`, `")
+        ));
+    }
+    let is_whole = wrong.is_empty() && incomplete.is_empty() && damaged.is_empty();
     Ok(if is_whole { Exit::Success } else { Exit::Negative })
 }

@@ -140,6 +140,7 @@ fn report(
             "missing_nodes": plan.missing_nodes,
             "incomplete_namespaces": done.incomplete_namespaces,
             "damaged_nodes": done.damaged_nodes,
+            "damaged_namespaces": done.damaged_namespaces,
             "unapplied_settings": Vec::from_iter(done.unapplied_settings.iter().map(settings_document)),
             "surplus_sibling_files": surplus_files,
             "namespaces_written_by_clients": Vec::from_iter(done.client_keys.keys()),
@@ -189,23 +190,27 @@ fn report(
             "the namespace `{name}` is incomplete: at the restored time, another restore was still filling it"
         ));
     }
-    if !done.damaged_nodes.is_empty() {
+    if !done.damaged_nodes.is_empty() || !done.damaged_namespaces.is_empty() {
         let effect = match done.damaged_namespaces.join("`, `").as_str() {
             "" => "other nodes had every write that was acknowledged at its namespace's consistency level".to_owned(),
             names => format!(
                 "these namespaces may be incomplete, and keep the key `annulus:restore-in-progress`: `{names}`"
             ),
         };
-        let nodes = name_nodes(&Vec::from_iter(done.damaged_nodes.iter().copied()));
-        print_error(&format!(
-            "backup files of {nodes} are damaged; {effect}. Run `annulus backup verify` for details"
-        ));
+        let cause = match Vec::from_iter(done.damaged_nodes.iter().copied())[..] {
+            [] => "nodes had lost data when the backup was made".to_owned(),
+            ref nodes => format!("backup files of {} are damaged", name_nodes(nodes)),
+        };
+        print_error(&format!("{cause}; {effect}. Run `annulus backup verify` for details"));
     }
     let is_complete = done.half_restored.is_empty()
         && done.incomplete_namespaces.is_empty()
+        && done.damaged_namespaces.is_empty()
         && done.overfull_keys.is_empty()
         && done.client_keys.is_empty();
-    Ok(if is_complete && done.damaged_nodes.is_empty() { users.exit } else { Exit::Negative })
+    // Damage that the backup has recorded is no fault of the target.
+    let is_target_intact = done.damaged_nodes.is_subset(&plan.backup.damaged_nodes);
+    Ok(if is_complete && is_target_intact { users.exit } else { Exit::Negative })
 }
 
 /// Names the keys that differ from the backup.

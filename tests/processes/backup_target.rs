@@ -415,6 +415,20 @@ fn reads_of(node: &Server, bucket: &Bucket, line: &[&str]) -> Vec<(String, usize
 }
 
 #[test]
+fn reset_during_a_conditional_put_is_survived_whether_or_not_it_was_applied() {
+    let (dir, bucket) = (scratch(), Bucket::start());
+    let node = cluster(dir.path(), "node");
+    // The first backup writes the marker conditionally, and the second only the lock.
+    for _ in 0..2 {
+        bucket.state().conditional_resets = 2;
+        let began = std::time::Instant::now();
+        reads_of(&node, &bucket, &["backup", "s3://bucket/b"]);
+        assert_eq!(bucket.state().conditional_resets, 0);
+        assert!(began.elapsed() < Duration::from_secs(30), "it has waited for its own lock");
+    }
+}
+
+#[test]
 fn table_that_is_damaged_in_a_bucket_is_copied_again() {
     let (dir, bucket) = (scratch(), Bucket::start());
     let node = cluster(dir.path(), "node");

@@ -7,6 +7,7 @@
 mod archive;
 mod availability;
 mod backup;
+mod backup_damage;
 mod backup_target;
 mod backup_uploads;
 mod bench;

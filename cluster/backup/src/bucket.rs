@@ -4,6 +4,7 @@
 //! validated first, because `object_store` panics on invalid ones. No message contains the value of a credential.
 
 mod progress;
+mod repeat;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,13 +13,14 @@ use std::time::Duration;
 use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
+use object_store::client::{HttpConnector, ReqwestConnector};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
-use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ObjectStore, ObjectStoreScheme, parse_url_opts};
+use object_store::{ObjectStore, ObjectStoreScheme, RetryConfig};
 use url::Url;
 
 use self::progress::ProgressConnector;
+use self::repeat::RepeatingConnector;
 use super::compat::{StoreFailure, store_failure};
 
 /// The library limits each whole request to 30 s. A body above this size may need longer on a slow link,
@@ -157,27 +159,36 @@ pub(super) fn open(url: &Url) -> Result<Bucket, BucketError> {
     });
     let provider = Provider::of(url)?;
     let mut options = options(provider, url, &environment.collect())?;
-    let (requests, root) = client(provider, url, &mut options)?;
+    let (_, root) = ObjectStoreScheme::parse(url).map_err(|_| BucketError::UnsupportedUrl)?;
+    let requests = client(provider, url, &mut options)?;
     let requests: Arc<dyn ObjectStore> = Arc::new(PrefixStore::new(requests, root.clone()));
     // A timeout that the user has set applies to all requests.
     if options.insert(format!("{}TIMEOUT", provider.prefix()), UPLOAD_TIMEOUT.to_owned()).is_some()
     {
         return Ok(Bucket { uploads: Arc::clone(&requests), requests });
     }
-    let uploads = upload_client(provider, url, &options).map_err(BucketError::Store)?;
+    let connector = ProgressConnector(Duration::from_secs(1));
+    let uploads = build(provider, url, &options, connector).map_err(BucketError::Store)?;
     Ok(Bucket { requests, uploads: Arc::new(PrefixStore::new(uploads, root)) })
 }
 
-fn upload_client(
+/// Only the number of attempts is limited. By default, the library repeats nothing from 180 s after a request began,
+/// which an upload on a slow link exceeds in its first attempt.
+fn retry_config() -> RetryConfig {
+    RetryConfig { retry_timeout: Duration::MAX, ..RetryConfig::default() }
+}
+
+fn build(
     provider: Provider,
     url: &Url,
     options: &Variables,
+    connector: impl HttpConnector,
 ) -> object_store::Result<Box<dyn ObjectStore>> {
-    let connector = ProgressConnector(Duration::from_secs(1));
+    let connector = RepeatingConnector(connector);
     // The builders have the same methods, but no common trait.
     macro_rules! build {
         ($builder:ty) => {{
-            let mut builder = <$builder>::new().with_url(url.as_str());
+            let mut builder = <$builder>::new().with_url(url.as_str()).with_retry(retry_config());
             for (name, value) in options {
                 builder = builder.with_config(name.to_ascii_lowercase().parse()?, value);
             }
@@ -195,15 +206,15 @@ fn client(
     provider: Provider,
     url: &Url,
     options: &mut Variables,
-) -> Result<(Box<dyn ObjectStore>, Path), BucketError> {
+) -> Result<Box<dyn ObjectStore>, BucketError> {
     let lacks_certificates = |error: &object_store::Error| {
         store_failure(&describe(error)) == Some(StoreFailure::NoCertificates)
     };
-    let mut opened = parse_url_opts(url, &*options);
+    let mut opened = build(provider, url, options, ReqwestConnector::default());
     if opened.as_ref().is_err_and(lacks_certificates) && plain_endpoint(options).is_some() {
         options
             .insert(format!("{}DISABLE_SYSTEM_CERTIFICATES", provider.prefix()), "true".to_owned());
-        opened = parse_url_opts(url, &*options);
+        opened = build(provider, url, options, ReqwestConnector::default());
     }
     match opened {
         Ok(opened) => Ok(opened),

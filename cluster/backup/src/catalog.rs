@@ -93,6 +93,11 @@ impl Summary {
         self.incomplete.is_empty()
     }
 
+    /// Whether it was exact for all namespaces when it was made.
+    pub(super) fn is_exact(&self) -> bool {
+        self.is_complete() && self.damaged.is_empty()
+    }
+
     /// Sorts backups in the order in which they were created.
     fn creation_order(&self) -> (u64, u64) {
         (self.sequence, self.moment)

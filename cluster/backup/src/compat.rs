@@ -42,6 +42,11 @@ pub(super) fn store_failure(message: &str) -> Option<StoreFailure> {
     find_cause(message, causes)
 }
 
+/// Whether a file of a node or of the target could not be read because of its medium, as for a bad sector.
+pub(super) fn is_read_error(error: &impl std::fmt::Display) -> bool {
+    error.to_string().contains(&format!("(os error {})", libc::EIO))
+}
+
 fn find_cause<T>(message: &str, causes: [(&str, T); 2]) -> Option<T> {
     causes.into_iter().find(|(text, _)| message.contains(text)).map(|(_, cause)| cause)
 }

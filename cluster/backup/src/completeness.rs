@@ -74,8 +74,8 @@ pub(super) struct DamageOnset {
     pub(super) first_damaged: usize,
 }
 
-/// Finds the last intact backups before each new damage. No later backup replaces them: a node forgets a damaged block when
-/// it restarts, so that backup may only seem intact. The arguments list namespaces for each backup, oldest first.
+/// Finds the last intact backups before each new damage. No later backup replaces them: it may be an exact
+/// copy of what the damage has left. The arguments list namespaces for each backup, oldest first.
 pub(super) fn damage_onsets(incomplete: &[&[String]], damaged: &[&[String]]) -> Vec<DamageOnset> {
     let flawed = Vec::from_iter(incomplete.iter().zip(damaged).map(|(&a, &b)| [a, b].concat()));
     let flawed = Vec::from_iter(flawed.iter().map(Vec::as_slice));

@@ -3,23 +3,30 @@
 //!
 //! Invariant: a table that the target has is not copied again, unless it is damaged there. The copied tables are recorded
 //! now and then, for the next attempt if this one is interrupted. A node that fails does not stop the copying from the
-//! others.
+//! others. The blocks of every copied table are checked, and sectors that a node cannot read are stored as zeros.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use annulus_engine::journal::decode_file;
+use annulus_engine::sstable::TableIdentity;
 use annulus_net::client::Error;
 use annulus_net::wire::Status;
 use annulus_node::commands::{
-    BackupEnded, BackupFile, BackupRead, BackupShard, Command, FileTransfer, TransferAction,
+    BackupEnded, BackupFile, BackupRead, BackupShard, Command, FileTransfer, JOURNAL_DIR,
+    TransferAction,
 };
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
 use tokio::sync::Semaphore;
 
+use super::bad_pages::{BadPages, divide};
+use super::bad_ranges::BadRanges;
 use super::cluster::{monotonic_now, short_id};
+use super::compat::is_read_error;
 use super::delegate::{Delegate, delete_proofs};
 use super::manifest::{Backup, PARTIAL, StoredFile, StoredShard};
 use super::nodes::{Node, REPLY_TIMEOUT, has_left};
@@ -28,8 +35,9 @@ use super::recorder::ARCHIVE_PREFIX;
 use super::reply::{Collected, CollectedShard};
 use super::reuse::Reuse;
 use super::session::Rate;
+use super::table_check::{Checked, TableCheck, owner_of, table_identity};
 use super::target::Target;
-use super::{BackupError, Connector, Result, backup_error, retention};
+use super::{BackupError, Connector, Result, backup_error, random_number, retention};
 
 /// Bytes of one read. A node answers nobody else while it sends them.
 const READ_SIZE: u32 = 256 << 10;
@@ -46,6 +54,13 @@ pub(super) struct NodeFiles {
     partition_bits: u32,
     /// Each shard without its files, and the files.
     shards: Vec<(StoredShard, Vec<BackupFile>)>,
+}
+
+impl NodeFiles {
+    /// When each shard was created, in microseconds since 2024.
+    pub(super) fn created_us(&self) -> impl Iterator<Item = u64> {
+        self.shards.iter().map(|(shard, _)| shard.created)
+    }
 }
 
 impl From<Collected> for NodeFiles {
@@ -92,6 +107,9 @@ struct Job<'a> {
     object: String,
     /// What an earlier backup has stored as this object.
     earlier: Option<StoredFile>,
+    /// Only of a table.
+    identity: Option<TableIdentity>,
+    bad_pages: BadPages,
     rate: Rate,
 }
 
@@ -160,8 +178,11 @@ pub(super) async fn copy<'a>(
                 let object = match file.name.strip_prefix("table/") {
                     Some(table) => {
                         let (cluster, created) = (short_id(&backup.cluster), stored.created);
-                        let mark = file.mark.map_or(String::new(), |mark| format!("{mark:08x}-"));
-                        format!("tables/{cluster}/n{id}-s{shard}-{created:x}/{mark}{table}")
+                        let dir = format!("tables/{cluster}/n{id}-s{shard}-{created:x}");
+                        match file.mark {
+                            Some(mark) => table_object(known, &format!("{dir}/{mark:08x}"), table)?,
+                            None => format!("{dir}/{table}"),
+                        }
                     }
                     None => format!("{dir}/n{id}-s{shard}/{}.gz", file.name),
                 };
@@ -172,7 +193,21 @@ pub(super) async fn copy<'a>(
                         stored.files.push(StoredFile { name: file.name, ..copied.clone() })
                     }
                     None => {
-                        jobs.push(Job { node, series, shard, place, file, object, earlier, rate })
+                        let owner = owner_of(backup.cluster_id()?, shard);
+                        let (identity, bad_pages) =
+                            (table_identity(owner, &file.name, &object), BadPages::default());
+                        jobs.push(Job {
+                            node,
+                            series,
+                            shard,
+                            place,
+                            file,
+                            object,
+                            earlier,
+                            identity,
+                            bad_pages,
+                            rate,
+                        })
                     }
                 }
             }
@@ -210,6 +245,21 @@ pub(super) async fn copy<'a>(
     Ok(copying.lost.take())
 }
 
+/// The object for a table, whose name begins with `prefix`. A copy with holes is not reused, because the node may return
+/// those blocks now. Older backups share it, so the new copy gets a longer name.
+fn table_object(known: &BTreeMap<String, StoredFile>, prefix: &str, table: &str) -> Result<String> {
+    let similar = known.range(prefix.to_owned()..).take_while(|(name, _)| name.starts_with(prefix));
+    let copies =
+        similar.filter(|(name, _)| name.strip_suffix(table).is_some_and(|it| it.ends_with('-')));
+    Ok(match copies.min_by_key(|(_, file)| file.has_holes) {
+        None => format!("{prefix}-{table}"),
+        Some((_, file)) if file.has_holes => {
+            format!("{prefix}{:08x}-{table}", random_number()? >> 32)
+        }
+        Some((name, _)) => name.clone(),
+    })
+}
+
 impl Job<'_> {
     fn is_table(&self) -> bool {
         !self.object.ends_with(".gz")
@@ -226,9 +276,14 @@ impl Job<'_> {
         }
     }
 
-    fn stored(&self, crc32c: u32) -> StoredFile {
+    fn stored(&self, Checked { crc32c, bad_ranges }: Checked) -> StoredFile {
         let (name, object) = (self.file.name.clone(), self.object.clone());
-        StoredFile { name, object, size: self.file.size, crc32c }
+        StoredFile { name, object, size: self.file.size, crc32c, bad_ranges, has_holes: false }
+    }
+
+    fn reused(&self, earlier: &StoredFile, bad_ranges: Option<BadRanges>) -> StoredFile {
+        let bad_ranges = bad_ranges.or(earlier.bad_ranges);
+        StoredFile { name: self.file.name.clone(), bad_ranges, has_holes: false, ..earlier.clone() }
     }
 }
 
@@ -302,21 +357,20 @@ impl<'a> Copying<'a> {
     ) -> Option<StoredFile> {
         let delegate = delegate.filter(|_| job.is_table() && !self.is_lost(job));
         let Some((reuse, earlier)) = self.reuse.zip(job.earlier.as_ref()) else {
-            let crc32c = delegate?.transfer(job.transfer(TransferAction::Store), self.bar).await?;
+            let checked = delegate?.transfer(job.transfer(TransferAction::Store), self.bar).await?;
             self.sent.set(self.sent.get() + job.file.size);
             self.sent_by_nodes.set(self.sent_by_nodes.get() + job.file.size);
-            self.tables.borrow_mut().push(job.stored(crc32c));
-            return Some(job.stored(crc32c));
+            self.tables.borrow_mut().push(job.stored(checked));
+            return Some(job.stored(checked));
         };
         if reuse.is_trusted(earlier) {
             self.bar.inc(job.file.size);
-        } else {
-            let transfer =
-                FileTransfer { size: earlier.size, ..job.transfer(TransferAction::Check) };
-            delegate?.transfer(transfer, self.bar).await?;
-            reuse.trust(earlier);
+            return Some(job.reused(earlier, None));
         }
-        Some(StoredFile { name: job.file.name.clone(), ..earlier.clone() })
+        let transfer = FileTransfer { size: earlier.size, ..job.transfer(TransferAction::Check) };
+        let checked = delegate?.transfer(transfer, self.bar).await?;
+        reuse.trust(earlier);
+        Some(job.reused(earlier, checked.bad_ranges))
     }
 
     /// Checks or copies a file in this process. `None` if the node has failed.
@@ -328,22 +382,37 @@ impl<'a> Copying<'a> {
         };
         let mut damage = None;
         if let Some((reuse, earlier)) = self.reuse.zip(job.earlier.as_ref()) {
-            match reuse.check(earlier).await {
-                Ok(()) => {
+            match reuse.check(earlier, job.identity.as_ref()).await {
+                Ok(bad_ranges) => {
                     self.bar.inc(job.file.size);
-                    return Ok(Some(StoredFile { name: job.file.name, ..earlier.clone() }));
+                    return Ok(Some(job.reused(earlier, bad_ranges)));
                 }
                 Err(error) => damage = Some(error.to_string()),
             }
         }
+        let read = async |range| {
+            let parts: Vec<_> = self.read_all(&job, range).try_collect().await?;
+            Ok(parts.concat())
+        };
+        let Ok(mut check) = TableCheck::begin(job.identity.as_ref(), job.file.size, read).await
+        else {
+            return Ok(None);
+        };
         let upload = self.target.upload(&job.object)?;
         let mut upload = if job.is_table() { upload } else { upload.compressed() };
-        let mut parts = Box::pin(self.read_all(&job));
+        let mut journal = job.file.name.starts_with(JOURNAL_DIR).then(Vec::new);
+        let mut parts = Box::pin(self.read_all(&job, 0..job.file.size));
         while let Some(part) = parts.next().await {
-            let Some(part) = part else { return Ok(None) };
-            upload.write(part).await?;
+            let Ok(part) = part else { return Ok(None) };
+            self.bar.inc(part.len() as u64);
+            journal.iter_mut().for_each(|bytes| bytes.extend_from_slice(&part));
+            upload.write(check.update(self.target, part).await?).await?;
         }
-        let stored = job.stored(upload.crc32c);
+        if let Some(Err(invalid)) = journal.as_deref().map(decode_file) {
+            self.lose(&job, &invalid.to_string());
+            return Ok(None);
+        }
+        let stored = job.stored(check.finish(upload.crc32c));
         // Older backups share the object, so it is replaced only by the bytes that they expect.
         if job.earlier.as_ref().is_some_and(|earlier| earlier.crc32c != stored.crc32c) {
             return Err(BackupError::Failed(format!(
@@ -363,37 +432,40 @@ impl<'a> Copying<'a> {
         self.lost.borrow().contains_key(&job.node.id)
     }
 
-    /// The parts of a file in order; `None` if its node has failed.
-    fn read_all(&self, job: &Job<'_>) -> impl Stream<Item = Option<Vec<u8>>> {
-        let offsets = (0..job.file.size).step_by(READ_SIZE as usize);
-        stream::iter(offsets).map(move |offset| self.read(job, offset)).buffered(READS_MAX)
+    /// Records that a node has failed, and returns the first cause.
+    fn lose(&self, job: &Job<'_>, cause: &str) -> BackupError {
+        let error = format!("cannot read {} from node {}: {cause}", job.file.name, job.node.id);
+        self.lost.borrow_mut().entry(job.node.id).or_insert(BackupError::Failed(error)).clone()
     }
 
-    /// The next part of a file; `None` if its node has failed.
-    async fn read(&self, job: &Job<'_>, offset: u64) -> Option<Vec<u8>> {
-        if self.is_lost(job) {
-            return None;
+    /// The parts of a range of a file in order; an error if its node has failed.
+    fn read_all(&self, job: &Job<'_>, range: Range<u64>) -> impl Stream<Item = Result<Vec<u8>>> {
+        let parts = stream::iter(divide(range, READ_SIZE));
+        parts.map(move |(offset, size)| self.read(job, offset, size)).buffered(READS_MAX)
+    }
+
+    async fn read(&self, job: &Job<'_>, offset: u64, size: u32) -> Result<Vec<u8>> {
+        if let Some(error) = self.lost.borrow().get(&job.node.id) {
+            return Err(error.clone());
         }
-        let size =
-            u32::try_from(job.file.size - offset).map_or(READ_SIZE, |left| left.min(READ_SIZE));
         self.connector.session.pace(size.into(), job.rate).await;
         let what = format!(
             "node {} to send its files, for up to {} s",
             job.node.id,
             self.timeout.as_secs()
         );
-        let cause =
-            match self.connector.session.waiting_for(&what, self.fetch(job, offset, size)).await {
-                Ok(bytes) if bytes.len() == size as usize => {
-                    self.bar.inc(size.into());
-                    return Some(bytes);
-                }
-                Ok(_) => "the file is shorter than the node reported".to_owned(),
-                Err(error) => backup_error(error).to_string(),
-            };
-        let error = format!("cannot read {} from node {}: {cause}", job.file.name, job.node.id);
-        self.lost.borrow_mut().entry(job.node.id).or_insert(BackupError::Failed(error));
-        None
+        let fetch = async |offset, size| self.fetch(job, offset, size).await;
+        let fetching = async {
+            match job.is_table() {
+                true => job.bad_pages.read_around(offset, size, fetch).await,
+                false => fetch(offset, size).await,
+            }
+        };
+        match self.connector.session.waiting_for(&what, fetching).await {
+            Ok(bytes) if bytes.len() == size as usize => Ok(bytes),
+            Ok(_) => Err(self.lose(job, "the file is shorter than the node reported")),
+            Err(error) => Err(self.lose(job, &backup_error(error).to_string())),
+        }
     }
 
     /// Reads from the node, and waits for it if it restarts.
@@ -411,6 +483,7 @@ impl<'a> Copying<'a> {
             let timeout = Some(self.timeout.min(3 * REPLY_TIMEOUT));
             match job.node.client().fetch(command.name(), &command.arguments(), timeout).await {
                 Ok(bytes) => return Ok(bytes),
+                Err(error) if is_read_error(&error) => return Err(error),
                 // The node itself has replied, and no longer has the file.
                 Err(error @ Error::Refused { status: Status::FAILED, .. }) if is_fresh => {
                     return Err(error);

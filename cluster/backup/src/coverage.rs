@@ -54,6 +54,14 @@ impl MissingShards {
         union
     }
 
+    /// The nodes that lack partition number `index` of the `count` with which a placement group began.
+    pub(super) fn lacking_part(&self, index: u32, count: u32) -> BTreeSet<u32> {
+        let part = Slice { shard: index, of: count };
+        let lacking =
+            self.0.iter().filter(|(_, own)| own.iter().any(|it| it.contains_start_of(part)));
+        lacking.map(|(node, _)| *node).collect()
+    }
+
     /// The most of `nodes` that lack the same key. Those that are not `present` lack every key.
     pub(super) fn worst_case(&self, nodes: &[u32], present: &BTreeSet<u32>) -> Vec<u32> {
         let lacking = |start: Option<&Slice>| {

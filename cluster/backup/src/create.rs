@@ -7,23 +7,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
-use futures_util::future::LocalBoxFuture;
+use annulus_node::commands::{Command, RepairQuery};
+use futures_util::future::{LocalBoxFuture, join_all};
 use indicatif::ProgressBar;
+use serde_json::Value;
 
 use super::catalog::{Catalog, Listing, Summary};
 use super::cluster::{ClusterInfo, short_id};
 use super::completeness::{INCOMPLETE_LEVEL, Required};
 use super::copy::Copying;
 use super::coverage::MissingShards;
-use super::history::StoredNamespace;
 use super::lock::Lock;
 use super::manifest::{self, BACKUPS, Backup, PARTIAL, StoredFile};
-use super::nodes::name_nodes;
+use super::nodes::{REPLY_TIMEOUT, name_nodes, reach};
 use super::reuse::{Reuse, SCRUB_BYTES_MIN};
 use super::session::{Leases, release};
 use super::snapshots::{Format, RESTART_TIMEOUT, SnapshotPlan, make};
+use super::survey::{Replay, survey};
 use super::target::Target;
-use super::{BackupError, Connector, Result, archive, legacy, loss, marker, retention};
+use super::{BackupError, Connector, Result, archive, loss, marker, retention};
 
 /// What is wanted.
 #[derive(Clone, Debug, Default)]
@@ -121,7 +123,8 @@ async fn back_up(
         let own =
             Vec::from_iter(listing.of_cluster(&cluster.id).filter(|it| it.begun_us >= since_us));
         let last_complete = own.iter().rposition(|it| it.is_complete()).unwrap_or(0);
-        check_lost_disks(&backup, &own[last_complete..], &cluster)?;
+        check_lost_disks(&backup, &own[last_complete..])?;
+        record_damage(connector, target, &cluster, &mut backup).await?;
         backup.losses = loss::find(target, &backup, &own).await?;
         for loss in &backup.losses {
             session.notice(&format!(
@@ -129,7 +132,6 @@ async fn back_up(
                 loss.describe()
             ));
         }
-        backup.damaged_namespaces = damaged_namespaces(&backup, &cluster.damaged);
         backup.sequence =
             Some(listing.backups.last().map_or(0, |last| last.sequence).saturating_add(1));
         backup.begun_us = Some(begun_us);
@@ -171,35 +173,52 @@ async fn back_up(
     summary
 }
 
-/// The complete namespaces whose writes may exist only on nodes that report damage.
-fn damaged_namespaces(backup: &Backup, damaged: &BTreeSet<u32>) -> Vec<String> {
-    let survives = |it: &&StoredNamespace| match backup.interval {
-        Some(_) => backup.survives_damage(it, damaged),
-        None => legacy::survives_damage(backup, it, damaged),
-    };
-    let incomplete = backup.incomplete_namespaces();
-    let complete = backup.namespaces.iter().filter(|it| !incomplete.contains(&it.name));
-    complete.filter(|it| !survives(it)).map(|it| it.name.clone()).collect()
+/// Finds the holes of a new backup, and records whether it is exact. A node that reports no damage has not found its holes
+/// yet, and is scrubbed.
+async fn record_damage(
+    connector: &Connector,
+    target: &Target,
+    cluster: &ClusterInfo,
+    backup: &mut Backup,
+) -> Result<()> {
+    let surveyed = survey(target, backup, Replay::BesideHoles);
+    let surveyed = connector.session.unless_stopped(surveyed).await?;
+    surveyed.record_in(backup);
+    for (node, finding) in &surveyed.findings {
+        connector.session.notice(&format!("warning: node {node} has damaged data: {finding}"));
+    }
+    let unaware = &backup.damaged_nodes - &cluster.damaged;
+    if !unaware.is_empty()
+        && let Err(error) = scrub(connector, &unaware).await
+    {
+        tracing::warn!(%error, "cannot start a scrub of the nodes with damaged data");
+    }
+    Ok(())
+}
+
+async fn scrub(connector: &Connector, nodes: &BTreeSet<u32>) -> Result<()> {
+    let command = &Command::Repair(RepairQuery { namespace: None, scrub: true });
+    let reached = reach(connector).await?;
+    let wanted = reached.nodes.iter().filter(|node| nodes.contains(&node.id));
+    let replies = join_all(wanted.map(|node| node.call::<Value>(command, REPLY_TIMEOUT))).await;
+    replies.into_iter().try_for_each(|reply| reply.map(drop))
 }
 
 /// A node that has lost its disk since one of the `earlier` backups, or is still rebuilding, cannot stand in for a
-/// missing node: only that one may have the writes. The document does not record the loss, so the backup is refused.
-fn check_lost_disks(backup: &Backup, earlier: &[&Summary], cluster: &ClusterInfo) -> Result<()> {
+/// missing node: only that one may have the writes. The backup is refused until that node is back.
+fn check_lost_disks(backup: &Backup, earlier: &[&Summary]) -> Result<()> {
     let Some(interval) = backup.interval.as_ref().filter(|_| !backup.missing_nodes.is_empty())
     else {
         return Ok(());
     };
     let oldest = backup.created_us();
-    let lost = backup.shards.iter().filter(|shard| {
-        let oldest = oldest[&shard.node];
-        let mut before = earlier.iter().filter_map(|it| it.directories.created_us.get(&shard.node));
-        // Whether a new drive is still being rebuilt is known only from a status that is younger than the drive.
-        let is_reported = cluster.directories.created_us.contains_key(&shard.node)
-            && shard.created < cluster.wall_us;
-        before.any(|it| *it != oldest) || (shard.created > oldest && !is_reported)
-    });
-    let mut rebuilt = cluster.rebuilding.clone();
-    lost.for_each(|shard| rebuilt.insert_node(shard.node));
+    let mut rebuilt = backup.amnesia.clone();
+    for (node, oldest) in oldest {
+        let mut before = earlier.iter().filter_map(|it| it.directories.created_us.get(&node));
+        if before.any(|it| *it != oldest) {
+            rebuilt.insert_node(node);
+        }
+    }
     let missing = MissingShards::union([&rebuilt, &interval.missing_shards]);
     interval.check_without(&interval.nodes, &missing, &interval.complete_namespaces()).map_err(|gap| {
         BackupError::Failed(format!(

@@ -15,6 +15,7 @@ use annulus_engine::sstable::{Block, BlockHandle};
 use annulus_net::client::block_on;
 
 use super::Result;
+use super::holes::Hole;
 use super::ranges::{Fetch, RangeReader, to_usize};
 use super::table::{BlockEntry, StoredTable};
 
@@ -39,8 +40,9 @@ pub(super) struct TableCursor<'a> {
     records: Range<usize>,
     /// Stored bytes per token, times 2^64.
     pub(super) density: u128,
-    /// Whether a damaged block was skipped.
-    pub(super) is_damaged: bool,
+    /// The tokens of the damaged blocks that were skipped, until the caller takes them.
+    skipped: Vec<TokenRange>,
+    has_warned: bool,
 }
 
 impl<'a> TableCursor<'a> {
@@ -66,7 +68,8 @@ impl<'a> TableCursor<'a> {
             block: None,
             records: 0..0,
             density: (u128::from(end - start) << 64) / width,
-            is_damaged: false,
+            skipped: Vec::new(),
+            has_warned: false,
         }
     }
 
@@ -97,9 +100,14 @@ impl<'a> TableCursor<'a> {
                 self.refill(entry.handle, read_size(self.density))?;
             }
             self.blocks.pop_front();
-            self.parse(entry.handle);
+            self.parse(entry);
         }
         Ok(self.block.as_ref().map(|block| block.token(self.records.start)))
+    }
+
+    /// The holes that it has passed since the last call.
+    pub(super) fn take_holes(&mut self) -> Vec<Hole> {
+        self.skipped.drain(..).map(|range| Hole::new(range, self.table.newest)).collect()
     }
 
     /// Replaces the buffer by one that begins with the block and ends with the next read.
@@ -107,16 +115,18 @@ impl<'a> TableCursor<'a> {
         self.prefetch(read_size);
         let parts = block_on(self.fetches.pop_front().expect("the block has been requested"))?;
         self.prefetch(read_size);
-        let rest = &self.buffer[to_usize(block.offset - self.buffer_offset)..];
+        // A salvaged table has a byte between a block and the entry of a gap.
+        let passed = to_usize(block.offset - self.buffer_offset).min(self.buffer.len());
+        let rest = &self.buffer[passed..];
         let mut buffer =
             AlignedBuf::with_capacity(rest.len() + parts.iter().map(Vec::len).sum::<usize>());
         buffer.extend_from_slice(rest);
         parts.iter().for_each(|part| buffer.extend_from_slice(part));
-        (self.buffer, self.buffer_offset) = (Rc::new(buffer), block.offset);
+        (self.buffer, self.buffer_offset) = (Rc::new(buffer), self.buffer_offset + passed as u64);
         Ok(())
     }
 
-    fn parse(&mut self, handle: BlockHandle) {
+    fn parse(&mut self, BlockEntry { first, handle }: BlockEntry) {
         let at = to_usize(handle.offset - self.buffer_offset);
         let parsed = match self.table.condemned.contains(&handle.offset) {
             true => Err("the block was damaged, and is no longer read"),
@@ -126,7 +136,17 @@ impl<'a> TableCursor<'a> {
             Ok(block) => (self.records, self.block) = (block.positions(self.range), Some(block)),
             Err(_) if self.table.voided.contains(&handle.offset) => {}
             Err(what) => {
-                if !std::mem::replace(&mut self.is_damaged, true) {
+                let last = self.blocks.front().map_or(self.range.last, |next| next.first);
+                match (
+                    self.skipped.last_mut(),
+                    TokenRange { first, last }.intersection(&self.range),
+                ) {
+                    (Some(earlier), Some(tokens)) if tokens.first <= earlier.last => {
+                        earlier.last = tokens.last;
+                    }
+                    (_, tokens) => self.skipped.extend(tokens),
+                }
+                if !std::mem::replace(&mut self.has_warned, true) {
                     let (table, offset) = (&*self.table.object.name, handle.offset);
                     tracing::warn!(table, offset, what, "skipping damaged blocks of a table");
                 }

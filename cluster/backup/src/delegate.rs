@@ -16,6 +16,7 @@ use serde_json::Value;
 use super::cluster::monotonic_now;
 use super::nodes::{Node, REPLY_TIMEOUT};
 use super::pacing::UploadLimits;
+use super::table_check::Checked;
 use super::target::Target;
 use super::uploader::{PROOF_DIR, Progress, proof_path};
 use super::{BackupError, Connector, Result, random_number};
@@ -72,8 +73,12 @@ impl<'a> Delegate<'a> {
         proof.is_ok()
     }
 
-    /// Returns the checksum of the table; `None` if the caller must do the work.
-    pub(super) async fn transfer(&self, transfer: FileTransfer, bar: &ProgressBar) -> Option<u32> {
+    /// Returns the checksum and the bad ranges of the table; `None` if the caller must do the work.
+    pub(super) async fn transfer(
+        &self,
+        transfer: FileTransfer,
+        bar: &ProgressBar,
+    ) -> Option<Checked> {
         if let Some(failed) = self.failed.get() {
             if failed.elapsed() < PROOF_INTERVAL {
                 return None;
@@ -83,13 +88,13 @@ impl<'a> Delegate<'a> {
             self.prove().await.ok()?;
         }
         let mut offset = 0;
-        let crc32c = self.drive(transfer, &mut offset, bar).await.inspect_err(|reason| {
+        let checked = self.drive(transfer, &mut offset, bar).await.inspect_err(|reason| {
             bar.dec(offset);
             if self.failed.replace(Some(monotonic_now())).is_none() {
                 tracing::warn!(node = self.node.id, %reason, "copying a node's tables for it");
             }
         });
-        crc32c.ok()
+        checked.ok()
     }
 
     async fn prove(&self) -> Result<()> {
@@ -111,7 +116,7 @@ impl<'a> Delegate<'a> {
         transfer: FileTransfer,
         offset: &mut u64,
         bar: &ProgressBar,
-    ) -> Result<u32> {
+    ) -> Result<Checked> {
         let mut allowed = 0;
         loop {
             let left = transfer.size - allowed;
@@ -139,7 +144,7 @@ impl<'a> Delegate<'a> {
             }
             bar.inc(progress.offset - std::mem::replace(offset, progress.offset));
             if let Some(crc32c) = progress.crc32c {
-                return Ok(crc32c);
+                return Ok(Checked { crc32c, bad_ranges: progress.bad_ranges });
             }
         }
     }

@@ -21,6 +21,8 @@
 //!
 //! `create` takes a snapshot and a journal of every shard (`snapshots`), and copies the files that the target lacks.
 //! Nodes that have the same target upload their own tables (`delegate`, `uploader`).
+//! The copy checks all blocks (`table_check`). The backup then finds its holes (`survey`), and records for which
+//! namespaces it is exact (`holes`, `exactness`).
 //! `archive` copies the journals that follow. A restore chooses among them (`plan`, `selection`), divides the ring
 //! (`reader`), merges the records of each key on several threads (`walk`, `merger`), and writes the result like a client
 //! (`destination`). It sets quotas and change feeds last (`settings`). Nodes that can read the backup each load a
@@ -34,6 +36,8 @@
 
 #[doc(hidden)]
 pub mod archive;
+mod bad_pages;
+mod bad_ranges;
 mod bucket;
 #[doc(hidden)]
 pub mod catalog;
@@ -54,11 +58,15 @@ mod delegate;
 pub mod delete;
 mod destination;
 mod directory;
+mod exactness;
 mod expiry;
 #[doc(hidden)]
 pub mod heads;
 #[doc(hidden)]
 pub mod history;
+mod holes;
+#[doc(hidden)]
+pub mod internal;
 #[doc(hidden)]
 pub mod interval;
 mod legacy;
@@ -98,6 +106,7 @@ pub mod reply;
 pub mod restore;
 mod retention;
 mod reuse;
+mod salvage;
 #[doc(hidden)]
 pub mod schedule;
 mod seal;
@@ -115,7 +124,9 @@ mod source;
 mod spool;
 #[doc(hidden)]
 pub mod stops;
+mod survey;
 mod table;
+mod table_check;
 #[doc(hidden)]
 pub mod target;
 #[cfg(test)]

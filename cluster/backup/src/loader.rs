@@ -231,7 +231,7 @@ impl LoadJob {
             .map_err(|error| failed(&format!("cannot create {}: {error}", dir.display())))?;
         let sources = Arc::new(Sources::open(target, plan, share, dir).await?);
         // The node's target may be an incomplete copy of the one that the operator has named.
-        if !sources.damaged_nodes().is_empty() {
+        if !sources.damaged_nodes(&sources.flaws(&[])).is_subset(&plan.backup.damaged_nodes) {
             return Err(failed(&format!("files in {target} are damaged or missing")));
         }
         let order = self.await_order(Stage::Prepared, |it| it.write.clone()).await?;
@@ -279,7 +279,10 @@ pub(super) fn describe(plan: &Plan) -> Option<LoadPlan> {
     let documents =
         Vec::from_iter(documents.map(|it| (&it.name, &it.cluster, it.moment, it.bytes())));
     let content = (documents, &chain.intervals, &plan.namespaces, plan.time_us);
-    let digest = Sha256::digest(serde_json::to_vec(&content).expect("text and numbers"));
+    let mut content = serde_json::to_vec(&content).expect("text and numbers");
+    // Earlier releases cannot merge shards with holes, and compute another digest.
+    content.extend(plan.backup.damaged_nodes.iter().flat_map(|node| node.to_le_bytes()));
+    let digest = Sha256::digest(content);
     let namespaces = plan.namespaces.iter().map(|(it, name)| (it.name.clone(), name.clone()));
     Some(LoadPlan {
         backup: plan.backup.name.clone(),

@@ -155,7 +155,7 @@ impl<'a> Loaders<'a> {
         let (mut loaded, mut left) = (Loaded::default(), Vec::new());
         for member in self.members {
             match member.stage {
-                Stage::Loaded(part) => loaded.add(part),
+                Stage::Loaded(part) => loaded.add(part, self.loading.plan),
                 _ => left.push(member.share),
             }
         }

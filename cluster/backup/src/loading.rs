@@ -13,10 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::ClusterInfo;
 use super::destination::{self, Destination, Destinations, Item, NAMED_KEYS_MAX, State};
+use super::exactness::Flaws;
 use super::patience::Patience;
 use super::plan::Plan;
 use super::reader::Sources;
-use super::walk::Walk;
+use super::walk::{Walk, Walked};
 use super::{Connector, Result};
 
 /// The result of loading one or more shares.
@@ -27,6 +28,9 @@ pub(super) struct Loaded {
     /// The IDs of the namespaces that contain the marker of a restore in the backup.
     pub(super) marked: BTreeSet<u32>,
     pub(super) damaged_nodes: BTreeSet<u32>,
+    /// The IDs of the namespaces that are not exact. A node of an earlier release does not report them.
+    #[serde(default)]
+    pub(super) damaged: Option<BTreeSet<u32>>,
     /// As in [`Destination`], by the name of the namespace.
     pub(super) overfull_keys: BTreeMap<String, BTreeSet<String>>,
     pub(super) client_keys: BTreeMap<String, BTreeSet<String>>,
@@ -42,7 +46,24 @@ pub(super) struct Loading<'a> {
 }
 
 impl Loaded {
-    pub(super) fn add(&mut self, other: Loaded) {
+    /// The IDs of the plan's namespaces that are not exact.
+    pub(super) fn damaged_namespaces(&self, plan: &Plan) -> BTreeSet<u32> {
+        let namespaces = plan.namespaces.iter().map(|(it, _)| it);
+        match &self.damaged {
+            Some(damaged) => damaged.clone(),
+            None if self.damaged_nodes.is_empty() => plan
+                .backup
+                .damaged_among(namespaces, &Flaws::default())
+                .iter()
+                .map(|it| it.id)
+                .collect(),
+            // An earlier release may have restored deleted values beside the damage.
+            None => namespaces.map(|it| it.id).collect(),
+        }
+    }
+
+    pub(super) fn add(&mut self, other: Loaded, plan: &Plan) {
+        self.damaged = Some(&self.damaged_namespaces(plan) | &other.damaged_namespaces(plan));
         (self.keys, self.bytes) = (self.keys + other.keys, self.bytes + other.bytes);
         self.marked.extend(other.marked);
         self.damaged_nodes.extend(other.damaged_nodes);
@@ -100,7 +121,9 @@ impl<'a> Loading<'a> {
                 _ => destination.write(run, items).await,
             }
         };
-        let marked = self.walk(sources).await?.all(destinations, write).await?;
+        let Walked { marked, holes } = self.walk(sources).await?.all(destinations, write).await?;
+        let (flaws, namespaces) = (sources.flaws(&holes), self.plan.namespaces.iter());
+        let damaged = self.plan.backup.damaged_among(namespaces.map(|(it, _)| it), &flaws);
         let named = |keys: fn(&Destination) -> BTreeSet<String>| {
             let all = self.plan.namespaces.iter();
             let all =
@@ -111,7 +134,8 @@ impl<'a> Loading<'a> {
             keys: keys.get(),
             bytes: bytes.get(),
             marked,
-            damaged_nodes: sources.damaged_nodes(),
+            damaged_nodes: sources.damaged_nodes(&flaws),
+            damaged: Some(damaged.iter().map(|it| it.id).collect()),
             overfull_keys: named(|it| it.overfull_keys.take()),
             client_keys: named(|it| it.client_keys.take()),
         })

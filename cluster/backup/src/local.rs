@@ -160,6 +160,66 @@ impl File for LocalFile {
     }
 }
 
+/// A file in memory that can only be read.
+#[derive(Clone)]
+pub(super) struct BytesFile(pub(super) Rc<[u8]>);
+
+impl BytesFile {
+    fn refusal() -> std::future::Ready<Result<()>> {
+        std::future::ready(call(
+            "write",
+            Path::new("backup"),
+            Err(io::ErrorKind::ReadOnlyFilesystem.into()),
+        ))
+    }
+}
+
+impl File for BytesFile {
+    fn alignment(&self) -> usize {
+        ALIGNMENT
+    }
+
+    fn read_at(
+        &self,
+        offset: u64,
+        len: usize,
+    ) -> impl Future<Output = Result<AlignedBuf>> + 'static {
+        let rest = usize::try_from(offset).ok().and_then(|it| self.0.get(it..)).unwrap_or_default();
+        let mut buf = AlignedBuf::with_capacity(len.min(rest.len()));
+        buf.extend_from_slice(&rest[..len.min(rest.len())]);
+        std::future::ready(Ok(buf))
+    }
+
+    fn len(&self) -> impl Future<Output = Result<u64>> + 'static {
+        std::future::ready(Ok(self.0.len() as u64))
+    }
+
+    fn write_at(
+        &self,
+        _: u64,
+        buf: AlignedBuf,
+        _: WriteMode,
+    ) -> impl Future<Output = (AlignedBuf, Result<()>)> + 'static {
+        std::future::ready((buf, BytesFile::refusal().into_inner()))
+    }
+
+    fn sync(&self) -> impl Future<Output = Result<()>> + 'static {
+        BytesFile::refusal()
+    }
+
+    fn set_len(&self, _: u64) -> impl Future<Output = Result<()>> + 'static {
+        BytesFile::refusal()
+    }
+
+    fn allocate(&self, _: u64) -> impl Future<Output = Result<()>> + 'static {
+        BytesFile::refusal()
+    }
+
+    fn punch(&self, _: u64, _: u64) -> impl Future<Output = Result<()>> + 'static {
+        BytesFile::refusal()
+    }
+}
+
 /// The clocks of this host, and tasks of the thread that restores.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HostRuntime;

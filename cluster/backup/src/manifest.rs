@@ -12,11 +12,13 @@ use annulus_node::commands::{JOURNAL_DIR, UserSet, is_file_of_backup};
 use flate2::read::GzDecoder;
 use serde::{Deserialize, Serialize};
 
+use super::bad_ranges::BadRanges;
 pub use super::compat::paths::find;
+use super::coverage::MissingShards;
 use super::history::StoredNamespace;
 use super::interval::Interval;
 use super::nodes::name_nodes;
-use super::target::Target;
+use super::target::{Target, as_damage};
 use super::{BackupError, Result};
 
 /// The newest version of the document, for incomplete backups and missing shards. Older ones are read, newer ones refused.
@@ -75,7 +77,13 @@ pub struct Backup {
     /// Earlier releases ignore them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) losses: Vec<Loss>,
-    /// The namespaces that may lack writes, because too many nodes reported damaged data. Earlier releases ignore them.
+    /// The shards that replaced a lost drive, and had not caught up.
+    #[serde(default, skip_serializing_if = "MissingShards::is_empty")]
+    pub(super) amnesia: MissingShards,
+    /// The nodes whose files had damaged or lost records when they were copied.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub damaged_nodes: BTreeSet<u32>,
+    /// The complete namespaces that are not exact (`exactness.rs`). Earlier releases ignore them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub damaged_namespaces: Vec<String>,
 }
@@ -124,7 +132,7 @@ pub struct StoredShard {
     pub(crate) files: Vec<StoredFile>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredFile {
     /// Its path in the shard's directory.
     pub(crate) name: String,
@@ -133,6 +141,12 @@ pub(crate) struct StoredFile {
     pub(crate) size: u64,
     /// Of the file, not of the object.
     pub(crate) crc32c: u32,
+    /// Only of a table whose blocks were checked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) bad_ranges: Option<BadRanges>,
+    /// Whether the shard needed some of those blocks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_holes: bool,
 }
 
 impl Backup {
@@ -166,6 +180,8 @@ impl Backup {
             interval: None,
             spread_ms: None,
             losses: Vec::new(),
+            amnesia: MissingShards::default(),
+            damaged_nodes: BTreeSet::new(),
             damaged_namespaces: Vec::new(),
         }
     }
@@ -216,17 +232,14 @@ impl Backup {
         self.incompleteness().map(|what| BackupError::Failed(format!("{what}. {advice}")))
     }
 
-    /// Whether the other nodes had all writes of the namespace. Backups of earlier releases do not record which nodes are
-    /// enough.
-    pub(super) fn survives_damage(
-        &self,
-        stored: &StoredNamespace,
-        damaged: &BTreeSet<u32>,
-    ) -> bool {
-        let is_covered = |base: &Interval| {
-            base.check_with(&(&base.nodes - damaged), std::slice::from_ref(stored)).is_ok()
-        };
-        damaged.is_empty() || self.interval.as_ref().is_some_and(is_covered)
+    /// The ID of its cluster.
+    pub(super) fn cluster_id(&self) -> Result<u128> {
+        u128::from_str_radix(&self.cluster, 16).map_err(|error| {
+            BackupError::Negative(format!(
+                "invalid cluster ID in the backup {}: {error}",
+                self.name
+            ))
+        })
     }
 
     /// Describes [`Backup::damaged_namespaces`]; `None` if there are none.
@@ -234,8 +247,8 @@ impl Backup {
     pub fn damage_error(&self) -> Option<BackupError> {
         (!self.damaged_namespaces.is_empty()).then(|| {
             BackupError::Failed(format!(
-                "the backup {} may lack writes to `{}`, because the nodes that had them reported damaged data. Retention \
-                 keeps the last intact backup and the later archive until you delete the intact backup",
+                "the backup {} may lack writes to `{}`, because the nodes that had them have damaged data or lost a \
+                 drive. Retention keeps the last intact backup and the later archive until you delete the intact backup",
                 self.name,
                 self.damaged_namespaces.join("`, `")
             ))
@@ -420,7 +433,11 @@ pub(super) async fn is_damaged(target: &Target, entry: &Entry) -> Result<bool> {
 /// Reads a log, manifest or journal of a backup, as it was on its node.
 pub(super) async fn load_file(target: &Target, file: &StoredFile) -> Result<Vec<u8>> {
     let damaged = |what: &str| BackupError::Negative(format!("{}: {what}", file.object));
-    let packed = target.get(&file.object).await?.ok_or_else(|| damaged("it is missing"))?;
+    let packed = target
+        .get(&file.object)
+        .await
+        .map_err(as_damage)?
+        .ok_or_else(|| damaged("it is missing"))?;
     let (size, crc32c) = (file.size, file.crc32c);
     let unpack = move |_: &str| {
         let mut bytes = Vec::new();
@@ -445,7 +462,8 @@ mod tests {
 
     fn backup(name: &str, file: &str) -> Backup {
         let (name_of_file, object) = (file.to_owned(), "tables/x.sst".to_owned());
-        let files = vec![StoredFile { name: name_of_file, object, size: 1, crc32c: 0 }];
+        let files =
+            vec![StoredFile { name: name_of_file, object, size: 1, ..StoredFile::default() }];
         let shards = vec![StoredShard { node: 1, files, ..StoredShard::default() }];
         Backup { shards, ..Backup::new(name.to_owned()) }
     }

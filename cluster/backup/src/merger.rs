@@ -1,20 +1,20 @@
 //! Merges the tables and the sorted runs of one token range, key by key, on the calling thread.
 //!
 //! Invariant: a table is open only while the merge is inside one of its live ranges. Each shard
-//! contributes only its newest record of a key, in the current generation of the key's partition.
+//! contributes only its newest record of a key, in the current generation of the key's partition. A cursor
+//! is always beyond the keys that were returned, so every hole at a key is known when the merge reaches that key.
 
 use annulus_engine::merge::{KeyMerge, newest};
-use annulus_engine::model::causality::KeyState;
-use annulus_engine::model::{Kind, Record, RecordRef, Token, TokenRange, WallMicros};
+use annulus_engine::model::{RecordRef, Token, TokenRange, WallMicros};
 use annulus_node::metadata::namespaces::Mode;
 
 use super::cursor::{FETCHES_MAX, TableCursor};
-use super::merge::{Found, last_write, live_value, live_values};
+use super::holes::{self, Hole, KeyView};
+use super::merge::Found;
 use super::reader::{Segment, Sources};
 use super::sorter::{Run, RunCursor};
-use super::source::SourceShard;
 use super::spool::read_error;
-use super::table::StoredTable;
+use super::table::{StoredTable, unless_damaged};
 use super::{BackupError, Result};
 
 /// Memory for the buffers and the reads of all open tables of one merge, in bytes.
@@ -23,8 +23,8 @@ const READ_SIZE_MIN: u64 = 64 << 10;
 
 /// A table, the log of a shard, or a run of the journals.
 struct Input<'a> {
-    /// `None` for the journals, whose records are self-contained.
-    shard: Option<&'a SourceShard>,
+    /// Its position in [`Sources::shards`]; `None` for the journals.
+    shard: Option<usize>,
     state: InputState<'a>,
 }
 
@@ -47,6 +47,10 @@ pub(super) struct Merger<'a> {
     token: Token,
     /// The inputs that are at the current key, in ascending order.
     current: Vec<usize>,
+    /// The holes that do not end before the current key, each with the position of its shard.
+    holes: Vec<(usize, Hole)>,
+    /// Those that this merge has found.
+    pub(super) found_holes: Vec<(usize, Hole)>,
     /// Sum of the densities of the open tables.
     density: u128,
     open_tables: usize,
@@ -62,12 +66,15 @@ impl<'a> Merger<'a> {
             keys.push(range.first, inputs.len());
             inputs.push(Input { shard, state });
         };
+        let mut holes = Vec::new();
         for (&index, &range) in &segment.shards {
             let shard = &sources.shards[index];
-            add(Some(shard), range, InputState::WaitingRun(&shard.log, range));
+            let known = shard.page.holes.iter().filter(|hole| hole.range.overlaps(&range));
+            holes.extend(known.map(|hole| (index, *hole)));
+            add(Some(index), range, InputState::WaitingRun(&shard.log, range));
             for table in &shard.tables {
                 for live in table.live.within(&range) {
-                    add(Some(shard), live, InputState::WaitingTable(table, live));
+                    add(Some(index), live, InputState::WaitingTable(table, live));
                 }
             }
         }
@@ -80,6 +87,8 @@ impl<'a> Merger<'a> {
             keys,
             token: segment.range.first,
             current: Vec::new(),
+            holes,
+            found_holes: Vec::new(),
             density: 0,
             open_tables: 0,
             open_tables_max: 0,
@@ -102,6 +111,7 @@ impl<'a> Merger<'a> {
                 keys.select_key(|index| inputs[*index].record());
                 self.current.extend(keys.current());
                 self.token = token;
+                self.holes.retain(|(_, hole)| token <= hole.range.last);
                 return Ok(true);
             }
             self.open(&waiting)?;
@@ -117,49 +127,69 @@ impl<'a> Merger<'a> {
 
     /// The live values of the current key.
     pub(super) fn live_values(&self, mode: Mode, now: WallMicros) -> Result<Vec<Found>> {
-        let mut has_siblings = mode == Mode::Siblings;
-        let records = self.records().map(|(_, record)| record);
-        let last = last_write(records.inspect(|it| has_siblings |= it.kind == Kind::Siblings));
-        if !has_siblings {
-            return Ok(last.and_then(|it| live_value(&it, mode, now)).into_iter().collect());
+        let mut views = Vec::with_capacity(self.current.len());
+        let is_same_shard = |a: &usize, b: &usize| {
+            self.inputs[*a].shard.is_some() && self.inputs[*a].shard == self.inputs[*b].shard
+        };
+        views.extend(self.current.chunk_by(is_same_shard).map(|indexes| self.view(indexes)));
+        if views.iter().any(|view| view.hole.is_some()) {
+            let is_at_key = |shard| self.current.iter().any(|it| self.inputs[*it].shard == shard);
+            let shards = self.inputs.chunk_by(|a, b| a.shard == b.shard).map(|it| it[0].shard);
+            views
+                .extend(shards.filter(|it| !is_at_key(*it)).map(|it| self.view_without_record(it)));
         }
-        let filled = self.records().map(|(shard, record)| fill(shard, &record));
-        Ok(live_values(&filled.collect::<Result<Vec<_>>>()?, mode, now))
+        holes::live_values(&views, mode, now).map_err(|error| {
+            BackupError::Failed(format!("cannot read the siblings of a key in the backup: {error}"))
+        })
     }
 
-    /// The current key's newest record in each shard, and its records in the journals.
-    fn records(&self) -> impl Iterator<Item = (Option<&'a SourceShard>, RecordRef<'_>)> {
-        let is_same_shard = |a: &usize, b: &usize| {
-            let shards = self.inputs[*a].shard.zip(self.inputs[*b].shard);
-            shards.is_some_and(|(a, b)| std::ptr::eq(a, b))
-        };
-        self.current.chunk_by(is_same_shard).filter_map(|indexes| {
-            let shard = self.inputs[indexes[0]].shard;
-            let incarnation =
-                shard.and_then(|it| it.partition(self.token)).map_or(0, |it| it.incarnation);
-            let versions = indexes.iter().map(|index| &self.inputs[*index]).map(|input| {
-                let record = input.record();
-                match input.state {
-                    // Runs do not store the generation, and contain only current records.
-                    InputState::Run(_) => (shard, RecordRef { incarnation, ..record }),
-                    _ => (shard, record),
-                }
-            });
-            newest(versions).filter(|(_, record)| record.incarnation >= incarnation)
-        })
+    /// The current key in one shard or run, from the inputs that are at the key.
+    fn view(&self, indexes: &[usize]) -> KeyView<'_> {
+        let view = self.view_without_record(self.inputs[indexes[0]].shard);
+        let incarnation = view.source.map_or(0, |(_, partition)| partition.incarnation);
+        let versions = indexes.iter().map(|index| &self.inputs[*index]).map(|input| {
+            let record = input.record();
+            match input.state {
+                // Runs do not store the generation, and contain only current records.
+                InputState::Run(_) => ((), RecordRef { incarnation, ..record }),
+                _ => ((), record),
+            }
+        });
+        let record = newest(versions).map(|((), record)| record);
+        KeyView { record: record.filter(|it| it.incarnation >= incarnation), ..view }
+    }
+
+    fn view_without_record(&self, shard: Option<usize>) -> KeyView<'_> {
+        let page = shard.map(|index| &self.sources.shards[index].page);
+        let holes =
+            self.holes.iter().filter(|it| Some(it.0) == shard && it.1.range.contains(self.token));
+        KeyView {
+            source: page.and_then(|page| Some((page.node, page.partition(self.token)?))),
+            hole: holes.map(|(_, hole)| hole.newest).max(),
+            record: None,
+        }
+    }
+
+    fn note_holes(&mut self, shard: Option<usize>, holes: impl IntoIterator<Item = Hole>) {
+        for hole in holes {
+            let found = (shard.expect("a table belongs to a shard"), hole);
+            self.holes.push(found);
+            self.found_holes.push(found);
+        }
     }
 
     /// Opens inputs and returns them to the merge. Their first reads run concurrently.
     fn open(&mut self, indexes: &[usize]) -> Result<()> {
         let Sources { reader, spool, .. } = self.sources;
         for &index in indexes {
-            let input = &mut self.inputs[index];
-            input.state = match input.state {
+            self.inputs[index].state = match self.inputs[index].state {
                 InputState::WaitingRun(run, range) => InputState::Run(RunCursor::new(run, range)),
                 InputState::WaitingTable(table, range) => {
-                    let blocks = table.blocks(range, reader, spool);
-                    let shard = input.shard.expect("a table belongs to a shard");
-                    let blocks = shard.unless_damaged(blocks)?.unwrap_or_default();
+                    let blocks = unless_damaged(table.blocks(range, reader, spool))?;
+                    if blocks.is_none() {
+                        self.note_holes(self.inputs[index].shard, table.holes_in(range));
+                    }
+                    let blocks = blocks.unwrap_or_default();
                     let cursor = TableCursor::new(table, reader, range, blocks);
                     self.density += cursor.density;
                     self.open_tables += 1;
@@ -185,6 +215,7 @@ impl<'a> Merger<'a> {
     /// Moves an input to its next record and returns its token. Closes the input at its end.
     fn advance(&mut self, index: usize) -> Result<Option<Token>> {
         let (input, reader) = (&mut self.inputs[index], &self.sources.reader);
+        let (shard, mut holes) = (input.shard, Vec::new());
         let next = match &mut input.state {
             InputState::Table(cursor) => {
                 let total = self.density;
@@ -192,8 +223,8 @@ impl<'a> Merger<'a> {
                 if next.is_none() {
                     self.density -= cursor.density;
                     self.open_tables -= 1;
-                    input.shard.filter(|_| cursor.is_damaged).inspect(|it| it.note_damage());
                 }
+                holes = cursor.take_holes();
                 next
             }
             InputState::Run(cursor) => cursor.advance().map_err(read_error)?,
@@ -202,6 +233,7 @@ impl<'a> Merger<'a> {
         if next.is_none() {
             input.state = InputState::Ended;
         }
+        self.note_holes(shard, holes);
         Ok(next)
     }
 }
@@ -225,17 +257,4 @@ impl Input<'_> {
 fn read_size(density: u128, total_density: u128, size_max: u64) -> u64 {
     let share = BUFFERS_SIZE / (FETCHES_MAX as u128 + 1) * density / total_density.max(1);
     u64::try_from(share).unwrap_or(size_max).clamp(READ_SIZE_MIN, size_max)
-}
-
-/// Makes a record self-contained: a shard stores siblings without the writes in its seen-set.
-fn fill(shard: Option<&SourceShard>, record: &RecordRef<'_>) -> Result<Record> {
-    let partition = shard.and_then(|shard| shard.partition(record.token));
-    let Some(partition) = partition.filter(|_| record.kind == Kind::Siblings) else {
-        return Ok(record.to_owned());
-    };
-    let mut state = KeyState::of_record(record).map_err(|error| {
-        BackupError::Failed(format!("cannot read the siblings of a key in the backup: {error}"))
-    })?;
-    state.fill(&partition.base);
-    Ok(Record { timestamp: record.timestamp, dot: record.dot, ..state.to_record(record) })
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: nothing is written before there is a plan, and there is no plan if acknowledged writes
 //! of the chosen namespaces may be missing. An error then names a time that can be restored. The exception
-//! is an incomplete backup without its archive: the restore leaves its incomplete namespaces marked.
+//! is an incomplete backup without its archive, or a damaged one: the restore leaves those namespaces marked.
 
 mod legacy;
 
@@ -141,11 +141,34 @@ pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
             )));
         }
     }
-    if let (Point::Time(time_us), None) = (options.point, &options.backup) {
-        return plan_any_cluster(target, options, time_us).await;
+    let plan = if let (Point::Time(time_us), None) = (options.point, &options.backup) {
+        plan_any_cluster(target, options, time_us).await?
+    } else {
+        let backup = catalog::find(target, options.backup.as_deref()).await?;
+        plan_found(target, backup, None, options).await?
+    };
+    Ok(plan_around_damage(target, &plan, options).await?.unwrap_or(plan))
+}
+
+/// If the plan begins with a damaged backup: a plan for the same state from an exact one, whose archive has the writes.
+async fn plan_around_damage(
+    target: &Target,
+    plan: &Plan,
+    options: &RestoreOptions,
+) -> Result<Option<Plan>> {
+    let is_wanted = |damaged: &[String]| damaged.iter().any(|name| options.includes(name));
+    if options.backup.is_some()
+        || options.point == Point::Backup
+        || !is_wanted(&plan.backup.damaged_namespaces)
+    {
+        return Ok(None);
     }
-    let backup = catalog::find(target, options.backup.as_deref()).await?;
-    plan_found(target, backup, None, options).await
+    let listing = Catalog::default().read(target).await?;
+    let exact = listing.of_cluster(&plan.backup.cluster).rev().filter(|it| !is_wanted(&it.damaged));
+    match plan_newest(target, exact, options).await {
+        Err(BackupError::Negative(_)) => Ok(None),
+        other => Ok(other?.filter(|it| it.time_us >= plan.time_us && !it.has_unused_stops())),
+    }
 }
 
 /// Refuses to choose the newest backup if only an older one may have some of the wanted keys.

@@ -20,6 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Mutex, OnceCell, Semaphore};
 use tokio::task::JoinHandle;
 
+use super::compat::is_read_error;
 use super::seal::CHUNK_SIZE;
 use super::target::Target;
 use super::{BackupError, Result};
@@ -157,9 +158,10 @@ impl RangeReader {
         };
         tracing::warn!(trouble = %damage, "cannot read a part of a table");
         let mut bytes = vec![0; to_usize(range.end - range.start)];
-        if self.target.is_encrypted() && bytes.len() > CHUNK_SIZE {
-            let starts = range.step_by(CHUNK_SIZE);
-            for (start, chunk) in starts.zip(bytes.chunks_mut(CHUNK_SIZE)) {
+        let unit_size = to_usize(self.unit_size);
+        if (self.target.is_encrypted() || is_read_error(&damage)) && bytes.len() > unit_size {
+            let starts = range.step_by(unit_size);
+            for (start, chunk) in starts.zip(bytes.chunks_mut(unit_size)) {
                 match self.request(object, start..start + chunk.len() as u64).await {
                     Err(BackupError::Negative(_)) => {}
                     read => chunk.copy_from_slice(&read?),

@@ -12,6 +12,9 @@ use annulus_engine::journal::decode_file;
 use annulus_engine::model::{NamespaceId, Timestamp, Token, TokenRange};
 use futures_util::{StreamExt as _, stream};
 
+use super::coverage::MissingShards;
+use super::exactness::Flaws;
+use super::holes::Hole;
 use super::interval::Interval;
 use super::manifest::{StoredFile, StoredShard, format_time, load_file};
 use super::plan::{Plan, Writes};
@@ -45,7 +48,9 @@ pub(super) struct Sources {
     pub(super) runs: Vec<Run>,
     pub(super) reader: Arc<RangeReader>,
     pub(super) spool: Arc<Spool>,
-    /// The nodes of the shards and journal files that were skipped.
+    /// The shards that were skipped.
+    unreadable: MissingShards,
+    /// The nodes of the archive's journal files that were skipped. Other nodes have their writes.
     skipped_nodes: BTreeSet<u32>,
 }
 
@@ -99,15 +104,16 @@ impl Sources {
             spool: &spool,
         };
         let prepared = stream::iter(parts.values())
-            .map(|parts| async move { (parts[0].node, preparation.prepare(parts).await) });
+            .map(|parts| async move { (parts[0], preparation.prepare(parts).await) });
         let mut prepared = Box::pin(prepared.buffered(PREPARATIONS_MAX));
-        let (mut shards, mut skipped_nodes, mut last_damage) = (Vec::new(), BTreeSet::new(), None);
-        while let Some((node, shard)) = prepared.next().await {
+        let (mut shards, mut unreadable, mut last_damage) =
+            (Vec::new(), MissingShards::default(), None);
+        while let Some((stored, shard)) = prepared.next().await {
             match shard {
                 Ok(shard) => shards.push(shard),
                 Err(error @ BackupError::Negative(_)) => {
                     tracing::warn!(trouble = %error, "skipping a shard of the backup");
-                    skipped_nodes.insert(node);
+                    plan.backup.add_shard(&mut unreadable, stored.node, stored.shard);
                     last_damage = Some(error);
                 }
                 Err(error) => return Err(error),
@@ -118,8 +124,21 @@ impl Sources {
         if let Some(damage) = last_damage.filter(|_| shards.is_empty()) {
             return Err(damage);
         }
-        let runs = sort_journals(target, plan, share, dir, &mut skipped_nodes).await?;
-        Ok(Sources { share, shards, runs, reader, spool, skipped_nodes })
+        let mut skipped_nodes = BTreeSet::new();
+        let skip = |index: Option<usize>, stored: &StoredShard| {
+            if index.is_some() {
+                skipped_nodes.insert(stored.node);
+                return;
+            }
+            // The journal may have replaced any record of the snapshot.
+            plan.backup.add_shard(&mut unreadable, stored.node, stored.shard);
+            let is_own =
+                |it: &&mut SourceShard| (it.page.node, it.number) == (stored.node, stored.shard);
+            let hole = Hole::new(TokenRange::FULL, Timestamp::MAX);
+            shards.iter_mut().filter(is_own).for_each(|it| it.page.holes.push(hole));
+        };
+        let runs = sort_journals(target, plan, share, dir, skip).await?;
+        Ok(Sources { share, shards, runs, reader, spool, unreadable, skipped_nodes })
     }
 
     /// The segments of one stripe of the share's part of a placement group, in ascending order. They cover the stripe.
@@ -130,7 +149,8 @@ impl Sources {
         let stripe = TokenRange { first: Token(first), last: Token(first + (width - 1)) };
         let mut held = Vec::new();
         for (index, shard) in self.shards.iter().enumerate() {
-            let ranges = shard.partitions.iter().filter_map(|it| it.range.intersection(&stripe));
+            let ranges =
+                shard.page.partitions.iter().filter_map(|it| it.range.intersection(&stripe));
             held.extend(ranges.map(|range| (range, index)));
         }
         held.sort_by_key(|(range, _)| range.first);
@@ -142,10 +162,19 @@ impl Sources {
         self.shards.iter().flat_map(|shard| &shard.tables).map(|table| table.object.size).sum()
     }
 
-    /// The nodes in whose files damage has been found.
-    pub(super) fn damaged_nodes(&self) -> BTreeSet<u32> {
-        let damaged = self.shards.iter().filter(|shard| shard.is_damaged()).map(|shard| shard.node);
-        damaged.chain(self.skipped_nodes.iter().copied()).collect()
+    /// What could not be read. `found` are the holes of all merges, each with the position of its shard.
+    pub(super) fn flaws(&self, found: &[(usize, Hole)]) -> Flaws {
+        let mut pages = Vec::new();
+        if !found.is_empty() || self.shards.iter().any(|it| !it.page.holes.is_empty()) {
+            pages.extend(self.shards.iter().map(|shard| shard.page.clone()));
+            found.iter().for_each(|(shard, hole)| pages[*shard].holes.push(*hole));
+        }
+        Flaws { pages, unreadable: self.unreadable.clone() }
+    }
+
+    /// The nodes with these flaws, or with a damaged file in the archive.
+    pub(super) fn damaged_nodes(&self, flaws: &Flaws) -> BTreeSet<u32> {
+        &flaws.nodes() | &self.skipped_nodes
     }
 }
 
@@ -176,12 +205,13 @@ fn divide(stripe: TokenRange, held: &[(TokenRange, usize)]) -> Vec<Segment> {
     segments
 }
 
+/// `skip` receives the shard of each damaged file, and the position of its document unless that is the backup.
 async fn sort_journals(
     target: &Target,
     plan: &Plan,
     share: Share,
     dir: &Path,
-    damaged: &mut BTreeSet<u32>,
+    mut skip: impl FnMut(Option<usize>, &StoredShard),
 ) -> Result<Vec<Run>> {
     let (Writes::Journals(chain, point), Some(base)) = (&plan.writes, &plan.backup.interval) else {
         return Ok(Vec::new());
@@ -213,7 +243,7 @@ async fn sort_journals(
         let entries = match entries {
             Err(cause @ BackupError::Negative(_)) => {
                 tracing::warn!(trouble = %cause, "skipping a journal file");
-                damaged.insert(shard.node);
+                skip(index, shard);
                 let Some(index) = index else { continue };
                 let intact: &mut Vec<Interval> =
                     intact.get_or_insert_with(|| chain.intervals.clone());

@@ -45,9 +45,9 @@ pub struct Restored {
     pub keys_loaded_by_nodes: u64,
     /// Size of their keys and values.
     pub bytes: u64,
-    /// Nodes some of whose files are damaged: what only they had is missing.
+    /// Nodes some of whose files are damaged. The backup has recorded those whose disks were the cause.
     pub damaged_nodes: BTreeSet<u32>,
-    /// Namespaces that may lack writes because of those files.
+    /// Namespaces that may lack writes because of damaged files or lost drives.
     pub damaged_namespaces: Vec<String>,
     /// Namespaces for which the backup is incomplete.
     pub incomplete_namespaces: Vec<String>,
@@ -143,14 +143,15 @@ async fn execute_plan(
         }
     };
     let (loaded, keys_loaded_by_nodes) = loaded.map_err(with_resume_advice)?;
-    let Loaded { keys, bytes, marked, damaged_nodes, overfull_keys, client_keys } = loaded;
+    let inexact = loaded.damaged_namespaces(plan);
+    let Loaded { keys, bytes, marked, damaged_nodes, overfull_keys, client_keys, .. } = loaded;
     try_join_all(to_fill().map(|it| it.check_marker(&run))).await.map_err(with_resume_advice)?;
     let listed = settings::list(&client).await.map_err(with_resume_advice)?;
     let lacking = plan.backup.incomplete_namespaces();
     let (incomplete, others): (Vec<_>, Vec<_>) =
         plan.namespaces.iter().partition(|(it, _)| lacking.contains(&it.name));
     let (intact, damaged): (Vec<_>, Vec<_>) =
-        others.into_iter().partition(|(it, _)| plan.backup.survives_damage(it, &damaged_nodes));
+        others.into_iter().partition(|(it, _)| !inexact.contains(&it.id));
     let complete = intact.iter().filter(|(stored, _)| !marked.contains(&stored.id));
     let complete = complete.map(|(stored, _)| &destinations[&NamespaceId(stored.id)]);
     let complete = Vec::from_iter(complete.filter(|it| it.state != State::Occupied));
@@ -209,7 +210,7 @@ async fn load_on_nodes(
     let by_nodes = loaded.keys;
     order.resumed = loading.plan.namespace_names();
     for share in left {
-        loaded.add(loading.load_ordered(&open(share).await?, &order).await?);
+        loaded.add(loading.load_ordered(&open(share).await?, &order).await?, loading.plan);
     }
     Ok((loaded, by_nodes))
 }

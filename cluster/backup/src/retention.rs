@@ -80,30 +80,10 @@ pub(super) async fn apply(
     let since_us = super::marker::owned_since(target).await?;
     let own: Vec<&Summary> =
         listing.of_cluster(cluster).filter(|backup| backup.begun_us >= since_us).collect();
-    let begun_us: Vec<u64> = own.iter().map(|backup| backup.begun_us).collect();
-    let mut expired = expired(&begun_us, keep.map_or(u64::MAX, micros));
-    let incomplete = Vec::from_iter(own.iter().map(|it| &it.incomplete[..]));
-    irreplaceable(&incomplete).into_iter().for_each(|index| expired[index] = false);
+    let (expired, warning) = choose_expired(&own, keep);
     let (mut old_backups, mut oldest_moment) = (Vec::new(), newest.moment);
     let mut pending = Pending::load(target, cluster).await?;
-    let mut removal = Removal::default();
-    // The warning names the oldest, whose backup has the most keys.
-    for loss in newest.losses.iter().rev() {
-        let index = own.iter().position(|it| it.entry.name == loss.backup);
-        if index.is_some_and(|index| std::mem::take(&mut expired[index])) {
-            removal.warning = Some(kept_until_deleted(&loss.describe()));
-        }
-    }
-    let damaged = Vec::from_iter(own.iter().map(|it| &it.damaged[..]));
-    for DamageOnset { intact, first_damaged } in damage_onsets(&incomplete, &damaged) {
-        // Without it, the next run would not know why the intact backup is kept.
-        expired[first_damaged] = false;
-        if std::mem::take(&mut expired[intact]) {
-            let name = &own[intact].entry.name;
-            let reason = format!("nodes reported damaged data after the backup {name}");
-            removal.warning.get_or_insert(kept_until_deleted(&reason));
-        }
-    }
+    let mut removal = Removal { warning, ..Removal::default() };
     // A damaged backup stays, together with its archive.
     for (entry, _) in &listing.damaged {
         removal.damage.note(target, entry).await?;
@@ -156,6 +136,35 @@ pub(super) async fn apply(
     pending.store_or_delete(target).await?;
     removal.warning = removal.damage.warning(target).or(removal.warning);
     Ok(removal)
+}
+
+/// Which of a cluster's backups, oldest first, may be deleted, and why an old one stays until the operator deletes it.
+pub(super) fn choose_expired(
+    own: &[&Summary],
+    keep: Option<Duration>,
+) -> (Vec<bool>, Option<String>) {
+    let begun_us: Vec<u64> = own.iter().map(|backup| backup.begun_us).collect();
+    let (mut expired, mut warning) = (expired(&begun_us, keep.map_or(u64::MAX, micros)), None);
+    let incomplete = Vec::from_iter(own.iter().map(|it| &it.incomplete[..]));
+    irreplaceable(&incomplete).into_iter().for_each(|index| expired[index] = false);
+    // The warning names the oldest, whose backup has the most keys.
+    for loss in own.last().iter().flat_map(|newest| &newest.losses).rev() {
+        let index = own.iter().position(|it| it.entry.name == loss.backup);
+        if index.is_some_and(|index| std::mem::take(&mut expired[index])) {
+            warning = Some(kept_until_deleted(&loss.describe()));
+        }
+    }
+    let damaged = Vec::from_iter(own.iter().map(|it| &it.damaged[..]));
+    for DamageOnset { intact, first_damaged } in damage_onsets(&incomplete, &damaged) {
+        // Without it, the next run would not know why the intact backup is kept.
+        expired[first_damaged] = false;
+        if std::mem::take(&mut expired[intact]) {
+            let name = &own[intact].entry.name;
+            let reason = format!("nodes had damaged data or lost drives after the backup {name}");
+            warning.get_or_insert(kept_until_deleted(&reason));
+        }
+    }
+    (expired, warning)
 }
 
 fn kept_until_deleted(reason: &str) -> String {

@@ -10,9 +10,12 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
+use annulus_engine::sstable::TableIdentity;
 use serde::{Deserialize, Serialize};
 
+use super::bad_ranges::BadRanges;
 use super::manifest::{Backup, StoredFile};
+use super::table_check::read_back;
 use super::target::Target;
 use super::{BackupError, Result};
 
@@ -53,6 +56,8 @@ impl<'a> Reuse<'a> {
         let mut trusted: BTreeMap<String, Check> = target.get_hint(CHECKED).await?;
         let round = trusted.values().map(|it| it.round.saturating_add(1)).max().unwrap_or(0);
         trusted.retain(|object, check| stamps.get(object) == Some(&check.stamp));
+        // Earlier releases did not check the blocks.
+        trusted.retain(|object, _| known[object].bad_ranges.is_some());
         let mut by_age = Vec::from_iter(trusted.iter().map(|(name, it)| (it.round, name.clone())));
         by_age.sort_unstable();
         let total: u64 = known.values().map(|file| file.size).sum();
@@ -78,24 +83,24 @@ impl<'a> Reuse<'a> {
         self.trusted.borrow_mut().insert(file.object.clone(), check);
     }
 
-    /// Fails if a known table is damaged or cannot be read.
-    pub(super) async fn check(&self, file: &StoredFile) -> Result<()> {
+    /// Fails if a known table is damaged or cannot be read. Returns its bad ranges.
+    pub(super) async fn check(
+        &self,
+        file: &StoredFile,
+        identity: Option<&TableIdentity>,
+    ) -> Result<Option<BadRanges>> {
         if self.is_trusted(file) {
-            return Ok(());
+            return Ok(file.bad_ranges);
         }
-        let (mut crc32c, part_size) = (0, self.target.read_size_max());
-        for offset in (0..file.size.div_ceil(part_size)).map(|index| index * part_size) {
-            let part =
-                self.target.read(&file.object, file.size, offset..offset + part_size).await?;
-            let append = move |_: &str| Ok(crc32c::crc32c_append(crc32c, &part));
-            crc32c = self.target.blocking(&file.object, append).await?;
-        }
-        if crc32c != file.crc32c {
-            let (target, object) = (self.target, &file.object);
+        let (target, object) = (self.target, &file.object);
+        let identity = identity.filter(|_| file.bad_ranges.is_none());
+        let checked =
+            read_back(target, (object, file.size), identity, async |_| Ok(file.size)).await?;
+        if checked.crc32c != file.crc32c {
             return Err(BackupError::Negative(format!("{target}/{object}: it is damaged")));
         }
         self.trust(file);
-        Ok(())
+        Ok(checked.bad_ranges.or(file.bad_ranges))
     }
 
     /// Records the checks of the tables that `backup` has reused. The caller holds the target's lock.
@@ -120,7 +125,15 @@ mod tests {
         for number in 0..count {
             let (name, object) = (String::new(), format!("tables/{number}.sst"));
             target.put(&object, bytes.clone()).await.unwrap();
-            files.push(StoredFile { name, object, size: 1000, crc32c: crc32c::crc32c(&bytes) });
+            let (crc32c, bad_ranges) = (crc32c::crc32c(&bytes), Some(BadRanges::default()));
+            files.push(StoredFile {
+                name,
+                object,
+                size: 1000,
+                crc32c,
+                bad_ranges,
+                has_holes: false,
+            });
         }
         let mut backup = Backup::new(String::new());
         backup.shards = vec![StoredShard { files, ..StoredShard::default() }];
@@ -134,7 +147,7 @@ mod tests {
         let read = known.keys().filter(|it| !reuse.trusted.borrow().contains_key(*it));
         let (read, mut copied) = (read.cloned().collect(), Vec::new());
         for file in backup.files() {
-            if !known.contains_key(&file.object) || reuse.check(file).await.is_err() {
+            if !known.contains_key(&file.object) || reuse.check(file, None).await.is_err() {
                 copied.push(file.object.clone());
             }
         }

@@ -28,6 +28,8 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(10);
 const WAIT_POLL: Duration = Duration::from_millis(100);
 /// A backup that is further in the future was made with a wrong clock, and does not delay the next one.
 const FUTURE_MAX: Duration = Duration::from_secs(60);
+/// Damaged backups within one interval of the schedule. The nodes may be unaware of the damage for hours.
+const DAMAGED_MAX: usize = 3;
 
 /// When to make backups, and who does.
 #[non_exhaustive]
@@ -49,7 +51,7 @@ pub type UnbrokenFrom = Rc<RefCell<Option<GapEnd>>>;
 /// What has happened.
 #[non_exhaustive]
 pub enum Event {
-    /// When this cluster's newest complete backup was begun.
+    /// When this cluster's newest exact backup was begun.
     Newest(Option<WallMicros>),
     Made(Box<BackupSummary>),
     /// The target was compared with those of the other nodes; an error if it differs.
@@ -89,7 +91,7 @@ impl Plan {
         marker::check(&self.target, &cluster, &self.catalog).await?;
         let listing = self.catalog.read(&self.target).await?;
         let newest = listing.of_cluster(&cluster.id).next_back();
-        let complete = listing.of_cluster(&cluster.id).rfind(|it| it.is_complete());
+        let complete = listing.of_cluster(&cluster.id).rfind(|it| it.is_exact());
         report(Event::Newest(complete.map(|backup| WallMicros(backup.begun_us))));
         let difference = self.compare(&cluster, &listing).err();
         let is_in_doubt = newest.is_none() || difference.is_some();
@@ -103,6 +105,7 @@ impl Plan {
         let mut options = self.options.clone();
         options.was_owned = self.catalog.was_owned.get();
         let recent = newest.zip(age.filter(|age| *age < self.every));
+        let recent = recent.filter(|_| !self.may_replace_damaged(&cluster, &listing));
         match recent {
             Some((newest, age)) if newest.is_complete() => return Ok(recheck(self.every - age)),
             Some(_) => options.required = Required::AllNamespaces,
@@ -131,11 +134,23 @@ impl Plan {
             report(Event::Made(Box::new(summary)));
             return Err(error);
         }
-        report(Event::Newest(summary.backup.begun_us.map(WallMicros)));
+        if summary.backup.damaged_namespaces.is_empty() {
+            report(Event::Newest(summary.backup.begun_us.map(WallMicros)));
+        }
         report(Event::Made(Box::new(summary)));
         // The archive may not continue this backup if it has had a gap in the meantime.
         let had_gap = self.unbroken_from.as_ref().is_some_and(|it| *it.borrow() != unbroken_from);
         Ok(if had_gap { Duration::ZERO } else { recheck(self.every) })
+    }
+
+    /// Whether the newest backup is damaged, and the nodes seem to have recovered since.
+    fn may_replace_damaged(&self, cluster: &ClusterInfo, listing: &Listing) -> bool {
+        let is_recent = |it: &Summary| age(it, cluster).is_some_and(|age| age < self.every);
+        let newest_first = listing.of_cluster(&cluster.id).rev();
+        let damaged = newest_first.take_while(|it| !it.damaged.is_empty() && is_recent(it));
+        (1..DAMAGED_MAX).contains(&damaged.count())
+            && cluster.damaged.is_empty()
+            && cluster.rebuilding.is_empty()
     }
 
     /// Adds the latest writes to the archive, if there shall be one and it is this process's turn.

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Invariant: a backup contains what each shard had made visible at its cut. If all cuts fall within
-//! one pause, no write is acknowledged between the first and the last of them. Then the backup has
-//! no holes, whatever the clocks show: with a write it contains all that were acknowledged before
+//! one pause, no write is acknowledged between the first and the last of them. Then the backup is
+//! consistent, whatever the clocks show: with a write it contains all that were acknowledged before
 //! that write began.
 //!
 //! A snapshot needs a flush. Drives that cannot take one are therefore left out, and after a failed attempt all nodes
@@ -29,6 +29,7 @@ use serde_json::Value;
 use super::cluster::{ClusterInfo, monotonic_now};
 use super::completeness::Required;
 use super::copy::{Copying, NodeFiles, copy};
+use super::coverage::MissingShards;
 use super::interval::{Gap, Interval, NodeReport, Position};
 use super::manifest::{Backup, StoredFile};
 use super::nodes::{
@@ -136,6 +137,9 @@ async fn attempt(
     let reached = session.waiting_for("all nodes to reply", reach(connector)).await;
     let mut reached = reached.map_err(SnapshotError::NotBegun)?;
     reached.leave_out(&faults.left_out);
+    // A drive may have been replaced since the backup began.
+    let status = ClusterInfo::fetch(connector).await;
+    let cluster = status.as_ref().unwrap_or(cluster);
     let series = format!("{name}-{:x}", random_number().map_err(SnapshotError::Final)?);
     connector.session.lease(&series);
     let mut backup = Backup::new(name.to_owned());
@@ -153,8 +157,9 @@ async fn attempt(
             .await
             .map_err(SnapshotError::Interrupted)?
     };
-    check_majorities(&backup, cluster).map_err(SnapshotError::Final)?;
-    let sources = reached.nodes.iter().zip(files).collect();
+    let sources = Vec::from_iter(reached.nodes.iter().zip(files));
+    backup.amnesia = amnesia(cluster, &sources);
+    check_majorities(&backup).map_err(SnapshotError::Final)?;
     let dir = format!("logs/{name}");
     let lost = copy(copying, known, (&series, &dir), sources, &mut backup).await;
     match lost.map_err(SnapshotError::Final)?.pop_first() {
@@ -258,12 +263,28 @@ fn check(required: Required, interval: &Interval) -> Result<()> {
     )))
 }
 
+/// The shards that may replace a lost drive, and lack its writes. `cluster` precedes their snapshots.
+fn amnesia(cluster: &ClusterInfo, sources: &[(&Node, NodeFiles)]) -> MissingShards {
+    let mut amnesia = cluster.rebuilding.clone();
+    for (node, files) in sources {
+        let oldest = files.created_us().min().unwrap_or(0);
+        // Whether a new drive is still being rebuilt is known only from a status that is younger than the drive.
+        let is_reported = |created_us| {
+            cluster.directories.created_us.contains_key(&node.id) && created_us < cluster.wall_us
+        };
+        if files.created_us().any(|it| it > oldest && !is_reported(it)) {
+            amnesia.insert_node(node.id);
+        }
+    }
+    amnesia
+}
+
 /// A backup of linearizable keys that may have reverted would displace the backups from which they can be restored.
-fn check_majorities(backup: &Backup, cluster: &ClusterInfo) -> Result<()> {
+fn check_majorities(backup: &Backup) -> Result<()> {
     let Some(interval) = &backup.interval else { return Ok(()) };
     let mut namespaces = interval.complete_namespaces();
     namespaces.retain(|it| it.settings.mode == Some(Mode::Linearizable));
-    interval.check_without(&interval.nodes, &cluster.rebuilding, &namespaces).map_err(|gap| {
+    interval.check_without(&interval.nodes, &backup.amnesia, &namespaces).map_err(|gap| {
         BackupError::Failed(format!(
             "cannot back up: {} lost a disk, so writes to the linearizable namespace `{}` may be missing. An \
              earlier backup or the archive may contain them. Wait until those nodes have caught up. If they have lost a \

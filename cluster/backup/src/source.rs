@@ -10,7 +10,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use annulus_engine::Error;
 use annulus_engine::disk::{Disk as _, OpenMode};
@@ -19,24 +18,25 @@ use annulus_engine::log::{
     CommitLog, Control, Lsn, OnDamage, Relief, ReplayEnd, ReplayItem, replay_with,
 };
 use annulus_engine::model::{
-    OriginId, PartitionId, RecordRef, SeenSet, Timestamp, Token, TokenRange, VersionVector,
-    WallMicros,
+    OriginId, PartitionId, RecordRef, SeenSet, Timestamp, TokenRange, WallMicros,
 };
 use annulus_engine::options::{Durability, LogOptions, Options};
 use annulus_engine::recover::{LOG_DIR, log_identity};
 use annulus_engine::shard::{ScanRequest, Shard};
-use annulus_engine::sstable::{TableIdentity, file_salt};
 use annulus_engine::tables::manifest::{manifest_name, parse_manifest_name, replay_file};
+use annulus_engine::tables::metadata::LOG;
 use annulus_engine::tables::store::TABLE_DIR;
 use annulus_engine::tables::{EditMetadata, Layout, Manifest, Owner, TableSetEdit};
 use futures_util::{StreamExt as _, stream};
 
+use super::holes::{Hole, Page, Partition, is_of_replica};
 use super::local::{HostRuntime, LocalDisk, call};
 use super::manifest::{Backup, StoredFile, StoredShard, load_file};
 use super::ranges::{Object, RangeReader};
 use super::sorter::{Run, RunWriter};
 use super::spool::{Spool, write_error};
-use super::table::StoredTable;
+use super::table::{StoredTable, unless_damaged};
+use super::table_check::table_identity;
 use super::target::Target;
 use super::{BackupError, Result};
 
@@ -49,23 +49,14 @@ const RECOVER_ADVICE: &str = "recover that file, or choose another backup with `
 
 /// The tables, log records and partitions of one shard of a backup.
 pub(super) struct SourceShard {
-    pub(super) node: u32,
+    /// Its number in its node.
+    pub(super) number: u32,
     /// The records that are not in its tables.
     pub(super) log: Run,
     /// Newest first.
     pub(super) tables: Vec<StoredTable>,
-    /// The partitions of which it has records, in ascending order.
-    pub(super) partitions: Vec<Partition>,
-    is_damaged: AtomicBool,
-}
-
-/// The state of a partition in one shard.
-pub(super) struct Partition {
-    pub(super) range: TokenRange,
-    /// Records of earlier generations are void.
-    pub(super) incarnation: u32,
-    /// The writes that stored siblings omit, because the shard has seen all of them.
-    pub(super) base: VersionVector,
+    /// With the holes that are known without reading blocks.
+    pub(super) page: Page,
 }
 
 /// What all shards of a restore are prepared with.
@@ -82,34 +73,6 @@ pub(super) struct Preparation<'a> {
     pub(super) spool: &'a Arc<Spool>,
 }
 
-impl SourceShard {
-    pub(super) fn partition(&self, token: Token) -> Option<&Partition> {
-        let index = self.partitions.partition_point(|it| it.range.last < token);
-        self.partitions.get(index).filter(|it| it.range.first <= token)
-    }
-
-    /// Whether some of its records could not be read.
-    pub(super) fn is_damaged(&self) -> bool {
-        self.is_damaged.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn note_damage(&self) {
-        self.is_damaged.store(true, Ordering::Relaxed);
-    }
-
-    /// Replaces the error of a damaged table by `None`, because other nodes may have its records.
-    pub(super) fn unless_damaged<T>(&self, result: Result<T>) -> Result<Option<T>> {
-        match result {
-            Err(damage @ BackupError::Negative(_)) => {
-                tracing::warn!(trouble = %damage, "skipping a table of the backup");
-                self.note_damage();
-                Ok(None)
-            }
-            result => result.map(Some),
-        }
-    }
-}
-
 impl Preparation<'_> {
     /// Prepares a shard. `parts` are its entry in the backup, and those in the tails that an earlier
     /// release has archived after it.
@@ -119,10 +82,8 @@ impl Preparation<'_> {
     pub(super) async fn prepare(&self, parts: &[&StoredShard]) -> Result<SourceShard> {
         let StoredShard { node, shard, created, .. } = *parts[0];
         let name = format!("node {node} shard {shard}");
-        let cluster = u128::from_str_radix(&self.backup.cluster, 16)
-            .map_err(|error| BackupError::Negative(format!("{name}: {error}")))?;
         let identity = Identity {
-            cluster,
+            cluster: self.backup.cluster_id()?,
             node: OriginId(node),
             shard,
             shard_count: shard + 1,
@@ -189,31 +150,56 @@ impl Preparation<'_> {
         parts: &[&StoredShard],
     ) -> Result<SourceShard> {
         let (bits, mut held) = (replayed.partition_bits(), BTreeSet::new());
-        let is_lost = |group| layout.lost.iter().any(|lost| lost.range.overlaps(group));
-        let mut shard = SourceShard {
-            node: parts[0].node,
-            log: self.spool_log(replayed, &mut held).await?,
-            tables: Vec::new(),
-            partitions: Vec::new(),
-            is_damaged: AtomicBool::new(self.groups.iter().any(is_lost)),
+        let StoredShard { node, shard: number, .. } = *parts[0];
+        let log = self.spool_log(replayed, &mut held).await?;
+        let is_wanted = |range: &TokenRange| self.groups.iter().any(|it| it.overlaps(range));
+        let (mut wanted, mut holes) = tables_of(Owner::of(replayed.identity()), layout, parts);
+        wanted.retain(|table| table.live.iter().any(|range| is_wanted(&range)));
+        let (surveys, mut tables) =
+            (wanted.into_iter().map(|it| self.locate(it, bits)), Vec::new());
+        let mut surveys = std::pin::pin!(stream::iter(surveys).buffered(INDEXES_MAX));
+        let mut hold = |range: TokenRange| {
+            held.extend(range.first.partition(bits).0..=range.last.partition(bits).0);
         };
-        let tables = self.tables_of(replayed.identity(), layout, parts);
-        let surveys = stream::iter(tables).map(|table| self.survey(table, bits));
-        let mut surveys = std::pin::pin!(surveys.buffered(INDEXES_MAX));
-        while let Some(surveyed) = surveys.next().await {
-            let Some((table, ranges)) = shard.unless_damaged(surveyed)? else { continue };
-            for live in ranges.iter().flat_map(|range| table.live.within(range)) {
-                held.extend(live.first.partition(bits).0..=live.last.partition(bits).0);
+        while let Some((table, ranges)) = surveys.next().await {
+            match unless_damaged(ranges)? {
+                Some(ranges) => {
+                    ranges.iter().flat_map(|range| table.live.within(range)).for_each(&mut hold);
+                    tables.push(table);
+                }
+                None => holes.extend(table.holes_in(TokenRange::FULL)),
             }
-            shard.tables.push(table);
         }
-        let partitions = held.into_iter().map(PartitionId).map(|id| Partition {
-            range: id.range(bits),
-            incarnation: replayed.incarnation(id),
-            base: replayed.with_seen(id, SeenSet::base),
+        // The seen-sets are complete only in the wanted groups.
+        let parts_of = |hole: Hole| {
+            let ranges = self.groups.iter().filter_map(move |it| it.intersection(&hole.range));
+            ranges.map(move |range| Hole { range, ..hole })
+        };
+        let holes = Vec::from_iter(holes.into_iter().flat_map(parts_of));
+        let stored_bits = self.backup.partition_bits + layout.splits;
+        for (id, replica) in layout.replicas.iter().filter(|(_, it)| !it.seen.is_empty()) {
+            // A replica without records can prove that a key was deleted.
+            let range = id.range(stored_bits);
+            if (is_of_replica(&replica.seen, node) && is_wanted(&range))
+                || holes.iter().any(|hole| hole.range.overlaps(&range))
+            {
+                hold(range);
+            }
+        }
+        let partitions = held.into_iter().map(PartitionId).map(|id| {
+            let incarnation = replayed.incarnation(id);
+            // The log may claim writes whose successors were left out of its replay.
+            let stored = layout.replicas.get(&id.whole(bits - stored_bits));
+            let stored = stored.filter(|it| it.incarnation == incarnation);
+            Partition {
+                range: id.range(bits),
+                incarnation,
+                base: replayed.with_seen(id, SeenSet::base),
+                seen: stored.map(|it| SeenSet::clone(&it.seen)).unwrap_or_default(),
+            }
         });
-        shard.partitions = partitions.collect();
-        Ok(shard)
+        let page = Page { node, partitions: partitions.collect(), holes };
+        Ok(SourceShard { number, log, tables, page })
     }
 
     /// Writes the records of the log to the spool, and adds their partitions to `held`.
@@ -240,56 +226,61 @@ impl Preparation<'_> {
         written.and_then(|()| writer.finish()).map_err(write_error)
     }
 
-    /// The tables that are live in the wanted groups, newest first.
-    fn tables_of(
-        &self,
-        identity: &Identity,
-        layout: &Layout,
-        parts: &[&StoredShard],
-    ) -> Vec<Result<StoredTable>> {
-        let files = parts.iter().flat_map(|part| &part.files);
-        let files: BTreeMap<&str, &StoredFile> = files.map(|it| (it.name.as_str(), it)).collect();
-        let wanted =
-            layout.entries().filter(|it| self.groups.iter().any(|group| it.live.overlaps(group)));
-        let tables = wanted.map(|entry| {
-            let (id, Identity { node, shard, .. }) = (entry.id(), identity);
-            let name = format!("{TABLE_DIR}/{}", id.file_name());
-            let file = files.get(name.as_str()).ok_or_else(|| {
-                BackupError::Negative(format!("node {} shard {shard}: {name} is missing", node.0))
-            })?;
-            let (salt, path) =
-                (file_salt(Owner::of(identity).cluster, *shard, id), PathBuf::from(&file.object));
-            Ok(StoredTable {
-                object: Object { name: file.object.as_str().into(), size: file.size },
-                identity: TableIdentity { id, salt, path },
-                live: entry.live.clone(),
-                voided: layout.voided.range((id, 0)..=(id, u64::MAX)).map(|it| it.1).collect(),
-                condemned: layout
-                    .condemned_blocks()
-                    .filter(|it| it.0 == id)
-                    .map(|it| it.1)
-                    .collect(),
-                spooled: None,
-            })
-        });
-        tables.collect()
-    }
-
     /// Returns the table, and token ranges that contain all its records.
-    async fn survey(
+    async fn locate(
         &self,
-        table: Result<StoredTable>,
+        mut table: StoredTable,
         bits: u32,
-    ) -> Result<(StoredTable, Vec<TokenRange>)> {
-        let mut table = table?;
+    ) -> (StoredTable, Result<Vec<TokenRange>>) {
         let ends = table.live.iter().flat_map(|range| [range.first, range.last]);
         let partitions: BTreeSet<PartitionId> = ends.map(|token| token.partition(bits)).collect();
         let ranges = match partitions.len() {
-            1 => table.live.iter().collect(),
-            _ => table.spool_index(self.reader, self.spool).await?,
+            1 => Ok(table.live.iter().collect()),
+            _ => table.spool_index(self.reader, self.spool).await,
         };
-        Ok((table, ranges))
+        (table, ranges)
     }
+}
+
+/// The tables of a shard, newest first, and the holes of those that the node had lost or the backup does not list.
+pub(super) fn tables_of(
+    owner: Owner,
+    layout: &Layout,
+    parts: &[&StoredShard],
+) -> (Vec<StoredTable>, Vec<Hole>) {
+    let files = parts.iter().flat_map(|part| &part.files);
+    let files: BTreeMap<&str, &StoredFile> = files.map(|it| (it.name.as_str(), it)).collect();
+    let lost = layout.lost.iter().map(|lost| Hole {
+        range: lost.range,
+        newest: lost.max_timestamp,
+        has_amnesia: lost.table == LOG,
+    });
+    let (mut tables, mut holes) = (Vec::new(), Vec::from_iter(lost));
+    for entry in layout.entries() {
+        let (id, newest) = (entry.id(), entry.summary.max_timestamp);
+        let name = format!("{TABLE_DIR}/{}", id.file_name());
+        let Some(file) = files.get(name.as_str()) else {
+            tracing::warn!(
+                node = parts[0].node,
+                shard = owner.shard,
+                name,
+                "the backup lacks a table"
+            );
+            holes.extend(entry.live.iter().map(|range| Hole::new(range, newest)));
+            continue;
+        };
+        tables.push(StoredTable {
+            object: Object { name: file.object.as_str().into(), size: file.size },
+            identity: table_identity(owner, &name, &file.object).expect("the name of a table"),
+            live: entry.live.clone(),
+            record_count: entry.summary.record_count,
+            newest,
+            voided: layout.voided.range((id, 0)..=(id, u64::MAX)).map(|it| it.1).collect(),
+            condemned: layout.condemned_blocks().filter(|it| it.0 == id).map(|it| it.1).collect(),
+            spooled: None,
+        });
+    }
+    (tables, holes)
 }
 
 /// Removes all tables from the manifest in `dir`. Returns the layout that it had.

@@ -89,7 +89,7 @@ impl StoppedNode {
                     name: format!("{JOURNAL_DIR}/{name}"),
                     object: format!("tails/stop-{}/{name}.gz", document.name),
                     size: *size,
-                    crc32c: 0,
+                    ..StoredFile::default()
                 };
                 let files = journal.files.iter().map(describe).collect();
                 let (created, began_us) = (suspended.created_us, journal.report.began_us);

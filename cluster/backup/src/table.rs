@@ -8,18 +8,17 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use annulus_engine::Error;
-use annulus_engine::buffer::AlignedBuf;
-use annulus_engine::disk::{File, WriteMode};
-use annulus_engine::model::{Token, TokenRange};
-use annulus_engine::sstable::format::{SECTOR, SHARED_BLOCK_MAX, decode_partitions};
-use annulus_engine::sstable::table::read_footer;
-use annulus_engine::sstable::{BlockHandle, Table, TableIdentity, TokenIndex};
+use annulus_engine::model::{Timestamp, Token, TokenRange};
+use annulus_engine::sstable::format::SHARED_BLOCK_MAX;
+use annulus_engine::sstable::{BlockHandle, TableIdentity, TokenIndex};
 use annulus_engine::tables::Ranges;
 use annulus_net::client::block_on;
 
-use super::ranges::{Object, RangeReader, to_usize};
+use super::holes::Hole;
+use super::ranges::{Object, RangeReader};
+use super::salvage::{self, Salvaged};
 use super::spool::{Spool, read_error, write_error};
+use super::table_check::Sections;
 use super::{BackupError, Result};
 
 /// Bytes of a [`BlockEntry`] in the spool: first token (8), offset (8), length (4).
@@ -28,11 +27,15 @@ const ENTRY_SIZE: usize = 20;
 const SINGLE_RECORD_SIZE_MIN: usize = SHARED_BLOCK_MAX + (16 << 10);
 
 /// The object that contains a table, and the table's state in its shard's manifest.
+#[derive(Clone)]
 pub(super) struct StoredTable {
     pub(super) object: Object,
     pub(super) identity: TableIdentity,
     /// The tokens that may be read in it.
     pub(super) live: Ranges,
+    pub(super) record_count: u64,
+    /// The greatest timestamp of its records.
+    pub(super) newest: Timestamp,
     /// Offsets of blocks that were unreadable on the node, and no longer needed there.
     pub(super) voided: Vec<u64>,
     /// Offsets of blocks that the node no longer read, because their records may be obsolete.
@@ -44,7 +47,7 @@ pub(super) struct StoredTable {
 /// An entry of a table's index.
 #[derive(Clone, Copy)]
 pub(super) struct BlockEntry {
-    first: Token,
+    pub(super) first: Token,
     pub(super) handle: BlockHandle,
 }
 
@@ -58,9 +61,9 @@ impl StoredTable {
         reader: &Arc<RangeReader>,
         spool: &Spool,
     ) -> Result<Vec<TokenRange>> {
-        let (index, partitions) = self.load(reader).await?;
-        let mut bytes = Vec::with_capacity(index.block_count() * ENTRY_SIZE);
-        for BlockEntry { first, handle } in entries(&index, 0..index.block_count()) {
+        let (blocks, partitions) = self.load(reader).await?;
+        let mut bytes = Vec::with_capacity(blocks.len() * ENTRY_SIZE);
+        for BlockEntry { first, handle } in blocks {
             bytes.extend(first.0.to_le_bytes());
             bytes.extend(handle.offset.to_le_bytes());
             bytes.extend(handle.len.to_le_bytes());
@@ -79,43 +82,39 @@ impl StoredTable {
         reader: &Arc<RangeReader>,
         spool: &Spool,
     ) -> Result<Vec<BlockEntry>> {
-        let mut blocks = match &self.spooled {
+        let blocks = match &self.spooled {
             Some(position) => spooled_blocks(spool, position, range).map_err(read_error)?,
-            None => {
-                let (index, _) = block_on(self.load(reader))?;
-                entries(&index, index.touching(range)).collect()
-            }
+            None => self.fetch_blocks(reader)?,
         };
-        let is_passed = |block: &BlockEntry| {
-            block.first < range.first && block.handle.len as usize > SINGLE_RECORD_SIZE_MIN
-        };
-        if blocks.first().is_some_and(is_passed) {
-            blocks.remove(0);
-        }
-        Ok(blocks)
+        Ok(touching(&blocks, range))
     }
 
-    async fn load(&self, reader: &Arc<RangeReader>) -> Result<(TokenIndex, Vec<TokenRange>)> {
-        let file = TableFile { reader: Arc::clone(reader), object: self.object.clone() };
-        let footer = read_footer(&file, &self.identity).await.map_err(table_error)?;
-        let (index_at, partitions_at) = (footer.index_offset(), footer.partitions_offset());
-        let sections = reader.read(&self.object, index_at..partitions_at + footer.partitions_len);
-        let sections = sections.await?.concat();
-        let (index, partitions) = sections.split_at(to_usize(footer.index_len));
-        let (salt, bits) = (self.identity.salt, footer.partition_bits);
-        let damaged = |what| BackupError::Negative(format!("{}: {what}", self.object.name));
-        let runs = decode_partitions(partitions, salt, partitions_at).map_err(damaged)?;
-        if runs.iter().any(|run| run.partition >> bits != 0) {
-            return Err(damaged("a partition is out of range"));
+    /// All blocks, from the target. Blocks the calling thread.
+    ///
+    /// # Errors
+    /// [`BackupError::Negative`] if the table is damaged.
+    pub(super) fn fetch_blocks(&self, reader: &Arc<RangeReader>) -> Result<Vec<BlockEntry>> {
+        block_on(self.load(reader)).map(|(blocks, _)| blocks)
+    }
+
+    /// The holes that the loss of its records in `range` leaves.
+    pub(super) fn holes_in(&self, range: TokenRange) -> Vec<Hole> {
+        self.live.within(&range).map(|range| Hole::new(range, self.newest)).collect()
+    }
+
+    /// Returns all blocks, and token ranges that contain all records.
+    async fn load(&self, reader: &Arc<RangeReader>) -> Result<(Vec<BlockEntry>, Vec<TokenRange>)> {
+        let read = async |range| Ok(reader.read(&self.object, range).await?.concat());
+        let sections = Sections::read(&self.identity, self.object.size, read).await?;
+        if let Some(Sections { index, partitions }) = sections {
+            return Ok((entries(&index).collect(), partitions));
         }
-        let index = match TokenIndex::decode(index, salt, index_at, footer.data_len) {
-            Ok(index) => index,
-            // The engine rebuilds a damaged index from the blocks.
-            Err(_) => {
-                Table::open(file, self.identity.clone()).await.map_err(table_error)?.index().clone()
-            }
-        };
-        Ok((index, runs.iter().map(|run| run.partition().range(bits)).collect()))
+        let table = &*self.object.name;
+        tracing::warn!(table, "the index of a table is damaged; searching for its blocks");
+        let found = salvage::blocks(reader, &self.object, self.identity.salt, self.record_count);
+        let blocks =
+            found.await?.into_iter().map(|Salvaged { first, handle }| BlockEntry { first, handle });
+        Ok((blocks.collect(), self.live.iter().collect()))
     }
 }
 
@@ -133,8 +132,30 @@ impl BlockEntry {
     }
 }
 
-fn entries(index: &TokenIndex, blocks: Range<usize>) -> impl Iterator<Item = BlockEntry> {
-    blocks.map(|block| BlockEntry { first: index.first_token(block), handle: index.handle(block) })
+/// Those of the consecutive blocks that may hold tokens of the range.
+pub(super) fn touching(blocks: &[BlockEntry], range: TokenRange) -> Vec<BlockEntry> {
+    let start = blocks.partition_point(|it| it.first < range.first);
+    // The last block that begins before the range may extend into it, unless it has a single record.
+    let before =
+        blocks[..start].last().filter(|it| it.handle.len as usize <= SINGLE_RECORD_SIZE_MIN);
+    let within = &blocks[start..blocks.partition_point(|it| it.first <= range.last)];
+    before.into_iter().chain(within).copied().collect()
+}
+
+/// Replaces the error of a damaged table by `None`, because other nodes may have its records.
+pub(super) fn unless_damaged<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(damage @ BackupError::Negative(_)) => {
+            tracing::warn!(trouble = %damage, "skipping a table of the backup");
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}
+
+fn entries(index: &TokenIndex) -> impl Iterator<Item = BlockEntry> {
+    let entry = |block| BlockEntry { first: index.first_token(block), handle: index.handle(block) };
+    (0..index.block_count()).map(entry)
 }
 
 /// Searches an index in the spool, like [`TokenIndex::touching`].
@@ -162,76 +183,4 @@ fn spooled_blocks(
     // The last block that begins before the range may extend into it.
     let start = count_while(&|first| first < range.first)?.saturating_sub(1);
     read(start..count_while(&|first| first <= range.last)?)
-}
-
-fn table_error(error: Error) -> BackupError {
-    match error {
-        Error::Corrupt { .. } | Error::Mismatch { .. } => BackupError::Negative(error.to_string()),
-        _ => BackupError::Failed(error.to_string()),
-    }
-}
-
-/// A table in the target, as the engine reads it.
-#[derive(Clone)]
-struct TableFile {
-    reader: Arc<RangeReader>,
-    object: Object,
-}
-
-impl TableFile {
-    fn refusal(&self) -> annulus_engine::Result<()> {
-        let source = io::Error::new(io::ErrorKind::ReadOnlyFilesystem, "backups are read-only");
-        Err(Error::io("write", &*self.object.name, source))
-    }
-}
-
-impl File for TableFile {
-    fn alignment(&self) -> usize {
-        SECTOR
-    }
-
-    fn read_at(
-        &self,
-        offset: u64,
-        len: usize,
-    ) -> impl Future<Output = annulus_engine::Result<AlignedBuf>> + 'static {
-        let fetch = self.reader.read(&self.object, offset..offset.saturating_add(len as u64));
-        let name = Arc::clone(&self.object.name);
-        async move {
-            let failed =
-                |error: BackupError| Error::io("read", &*name, io::Error::other(error.to_string()));
-            let mut buf = AlignedBuf::with_capacity(len);
-            fetch.await.map_err(failed)?.iter().for_each(|part| buf.extend_from_slice(part));
-            Ok(buf)
-        }
-    }
-
-    fn len(&self) -> impl Future<Output = annulus_engine::Result<u64>> + 'static {
-        std::future::ready(Ok(self.object.size))
-    }
-
-    fn write_at(
-        &self,
-        _: u64,
-        buf: AlignedBuf,
-        _: WriteMode,
-    ) -> impl Future<Output = (AlignedBuf, annulus_engine::Result<()>)> + 'static {
-        std::future::ready((buf, self.refusal()))
-    }
-
-    fn sync(&self) -> impl Future<Output = annulus_engine::Result<()>> + 'static {
-        std::future::ready(self.refusal())
-    }
-
-    fn set_len(&self, _: u64) -> impl Future<Output = annulus_engine::Result<()>> + 'static {
-        std::future::ready(self.refusal())
-    }
-
-    fn allocate(&self, _: u64) -> impl Future<Output = annulus_engine::Result<()>> + 'static {
-        std::future::ready(self.refusal())
-    }
-
-    fn punch(&self, _: u64, _: u64) -> impl Future<Output = annulus_engine::Result<()>> + 'static {
-        std::future::ready(self.refusal())
-    }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use futures_util::future::{join, ready};
+use hyper::body::Bytes;
 use object_store::client::{HttpError, HttpErrorKind};
 use object_store::path::Path;
 use object_store::{Error, GetOptions, ObjectStoreExt as _, PutMode, PutOptions};
@@ -17,6 +18,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 use super::bucket::{self, Bucket, describe};
+use super::compat::is_read_error;
 use super::directory::{Deletion, Directory, READ_SIZE_CEILING};
 use super::location::Location;
 #[doc(hidden)]
@@ -269,11 +271,12 @@ impl Target {
             }
             Store::Bucket(bucket) => {
                 let options = PutOptions { mode, ..PutOptions::default() };
-                let store = bucket.for_upload(bytes.len());
-                match store.put_opts(&Path::from(path), bytes.into(), options).await {
+                let (store, bytes) = (bucket.for_upload(bytes.len()), Bytes::from(bytes));
+                match store.put_opts(&Path::from(path), bytes.clone().into(), options).await {
                     Ok(_) => Ok(true),
+                    // An attempt whose response was lost may have stored it.
                     Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) if is_new => {
-                        Ok(false)
+                        Ok(self.fetch(path, WHOLE).await?.is_some_and(|(found, _)| found == bytes))
                     }
                     Err(error) => Err(self.failed(&error)),
                 }
@@ -401,7 +404,7 @@ impl Target {
 
     /// The stored bytes in a range of an object whose stored size must be `expected`.
     async fn fetch_part(&self, path: &str, expected: u64, range: Range<u64>) -> Result<Vec<u8>> {
-        match self.fetch(path, range).await? {
+        match self.fetch(path, range).await.map_err(as_damage)? {
             None => Err(self.damaged(path, "it is missing")),
             Some((_, found)) if found != expected => Err(self.damaged(
                 path,
@@ -446,6 +449,14 @@ impl Target {
     /// Removes the access of other users to a directory.
     pub(super) async fn make_private(&self, dir: &str) -> Result<()> {
         self.in_directory(dir, Directory::make_private).await
+    }
+}
+
+/// Counts a bad sector of a data file as damage, because other nodes' files may contain its records.
+pub(super) fn as_damage(error: BackupError) -> BackupError {
+    match error {
+        BackupError::Failed(what) if is_read_error(&what) => BackupError::Negative(what),
+        error => error,
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) async fn store_document(
             name: "table/1.sst".to_owned(),
             object: object.to_owned(),
             size: 1,
-            crc32c: 0,
+            ..StoredFile::default()
         });
     }
     document.shards = vec![StoredShard { node: 1, files, ..StoredShard::default() }];

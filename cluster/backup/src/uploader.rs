@@ -8,6 +8,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -15,6 +16,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_engine::sstable::TableIdentity;
 use annulus_node::commands::{FileTransfer, TransferAction, is_file_of_backup};
 use futures_util::future::{Either, select};
 use serde::{Deserialize, Serialize};
@@ -22,8 +24,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::timeout;
 
+use super::bad_ranges::BadRanges;
 use super::cluster::short_id;
+use super::ranges::to_usize;
 use super::session::Session;
+use super::table_check::{Checked, TableCheck, owner_of, read_back, table_identity};
 use super::target::Target;
 use super::{BackupError, Result, lock};
 
@@ -48,6 +53,15 @@ pub struct Progress {
     pub(super) offset: u64,
     /// The checksum of the table, once the transfer is complete.
     pub(super) crc32c: Option<u32>,
+    /// The result of checking its blocks. Earlier releases do not check them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) bad_ranges: Option<BadRanges>,
+}
+
+impl Progress {
+    fn at(offset: u64) -> Progress {
+        Progress { offset, crc32c: None, bad_ranges: None }
+    }
 }
 
 /// Hands requests from any thread to the [`UploadWorker`].
@@ -58,12 +72,14 @@ pub struct UploadWorker(mpsc::Receiver<Request>);
 
 enum Request {
     Prove { series: String, lock: u64, token: u64, reply: oneshot::Sender<Result<()>> },
-    Advance { series: String, step: Step, reply: oneshot::Sender<Result<Progress>> },
+    Advance { series: String, step: Box<Step>, reply: oneshot::Sender<Result<Progress>> },
     End { series: String },
 }
 
 struct Step {
     path: PathBuf,
+    /// Without it, the blocks are not checked.
+    identity: Option<TableIdentity>,
     transfer: FileTransfer,
     offset: u64,
     size: u32,
@@ -91,6 +107,7 @@ struct Task {
     target: Target,
     lock: u64,
     path: PathBuf,
+    identity: Option<TableIdentity>,
     transfer: FileTransfer,
     allowed: watch::Receiver<u64>,
     progress: watch::Sender<Result<Progress>>,
@@ -117,8 +134,27 @@ impl Uploader {
         offset: u64,
         size: u32,
     ) -> Result<Progress> {
-        let step = Step { path, transfer: transfer.clone(), offset, size };
-        self.call(|reply| Request::Advance { series: series.to_owned(), step, reply }).await
+        self.send(series, Step { path, identity: None, transfer: transfer.clone(), offset, size })
+            .await
+    }
+
+    /// The same, and also checks the table's blocks, whose checksums depend on the ID of the cluster.
+    pub async fn advance_checked(
+        &self,
+        series: &str,
+        (cluster, path): (u128, PathBuf),
+        transfer: &FileTransfer,
+        offset: u64,
+        size: u32,
+    ) -> Result<Progress> {
+        let FileTransfer { shard, file, object, .. } = transfer;
+        let identity = table_identity(owner_of(cluster, *shard), file, object);
+        self.send(series, Step { path, identity, transfer: transfer.clone(), offset, size }).await
+    }
+
+    async fn send(&self, series: &str, step: Step) -> Result<Progress> {
+        let (series, step) = (series.to_owned(), Box::new(step));
+        self.call(|reply| Request::Advance { series, step, reply }).await
     }
 
     /// Ends the transfers of a series.
@@ -200,7 +236,7 @@ fn dispatch(
             let series = named(&series);
             let progress = async move {
                 let unproven = || failed("the node has not proved its target for this backup");
-                series.ok_or_else(unproven)?.advance(step).await
+                series.ok_or_else(unproven)?.advance(*step).await
             };
             spawn_local(async move { _ = reply.send(progress.await) });
         }
@@ -211,7 +247,7 @@ fn dispatch(
 
 impl Series {
     async fn advance(self: Rc<Series>, step: Step) -> Result<Progress> {
-        let Step { path, transfer, offset, size } = step;
+        let Step { path, identity, transfer, offset, size } = step;
         let until = offset.saturating_add(size.into());
         let mut progress = {
             let mut transfers = self.transfers.borrow_mut();
@@ -222,7 +258,8 @@ impl Series {
                 if transfers.len() >= TRANSFERS_MAX {
                     return Err(failed("the node has too many transfers"));
                 }
-                transfers.insert(transfer.object.clone(), self.start(path, transfer.clone()));
+                transfers
+                    .insert(transfer.object.clone(), self.start(path, identity, transfer.clone()));
             }
             let running = &transfers[&transfer.object];
             running.allowed.send_modify(|allowed| *allowed = until.max(*allowed));
@@ -240,13 +277,19 @@ impl Series {
         reached
     }
 
-    fn start(self: &Rc<Series>, path: PathBuf, transfer: FileTransfer) -> Running {
+    fn start(
+        self: &Rc<Series>,
+        path: PathBuf,
+        identity: Option<TableIdentity>,
+        transfer: FileTransfer,
+    ) -> Running {
         let (allowed, mut requests) = watch::channel(0);
-        let (sender, progress) = watch::channel(Ok(Progress { offset: 0, crc32c: None }));
+        let (sender, progress) = watch::channel(Ok(Progress::at(0)));
         let task = Task {
             target: self.target.clone(),
             lock: self.lock,
             path,
+            identity,
             transfer: transfer.clone(),
             allowed: requests.clone(),
             progress: sender,
@@ -288,61 +331,63 @@ impl Task {
             while let Ok(Ok(())) = timeout(STALL_TIMEOUT, progress.changed()).await {}
         };
         match select(pin!(work), pin!(stalled)).await {
-            Either::Left((crc32c, _)) => {
-                Ok(Progress { offset: self.transfer.size, crc32c: Some(crc32c?) })
+            Either::Left((checked, _)) => {
+                let Checked { crc32c, bad_ranges } = checked?;
+                Ok(Progress { offset: self.transfer.size, crc32c: Some(crc32c), bad_ranges })
             }
             Either::Right(_) => Err(failed(&format!("{} does not respond", self.target))),
         }
     }
 
-    async fn store(&self) -> Result<u32> {
+    /// Fails at a bad sector. The coordinator then copies the rest of the table around it.
+    async fn store(&self) -> Result<Checked> {
         let (target, FileTransfer { object, size, .. }) = (&self.target, &self.transfer);
         let path = self.path.clone();
         let file = Arc::new(target.blocking(object, move |_| File::open(path)).await?);
         // Both checks also notice a volume that was unmounted after the proof.
         check_lock(target, self.lock).await?;
+        let read = async |range: Range<u64>| {
+            let file = Arc::clone(&file);
+            let read = move |_: &str| {
+                let mut bytes = vec![0; to_usize(range.end - range.start)];
+                file.read_exact_at(&mut bytes, range.start).map(|()| bytes)
+            };
+            target.blocking(object, read).await
+        };
+        let mut check = TableCheck::begin(self.identity.as_ref(), *size, &read).await?;
         let mut upload = target.upload(object)?;
         while upload.size < *size {
-            let (file, offset) = (Arc::clone(&file), upload.size);
-            let count = self.next_size(offset, STEP_SIZE_MAX.into()).await?;
-            let read = move |_: &str| {
-                let mut bytes = vec![0; usize::try_from(count).expect("at most STEP_SIZE_MAX")];
-                file.read_exact_at(&mut bytes, offset).map(|()| bytes)
-            };
-            upload.write(target.blocking(object, read).await?).await?;
+            let count = self.next_size(upload.size, STEP_SIZE_MAX.into()).await?;
+            let bytes = read(upload.size..upload.size + count).await?;
+            upload.write(check.update(target, bytes).await?).await?;
         }
-        let crc32c = self.conclude(upload.crc32c).await?;
-        upload.finish().await.map(|_| crc32c)
+        let checked = self.conclude(check.finish(upload.crc32c)).await?;
+        upload.finish().await.map(|_| checked)
     }
 
-    async fn check(&self) -> Result<u32> {
+    async fn check(&self) -> Result<Checked> {
         let (target, FileTransfer { object, size, .. }) = (&self.target, &self.transfer);
-        let (mut offset, mut crc32c) = (0, 0);
-        while offset < *size {
-            let end = offset + self.next_size(offset, target.read_size_max()).await?;
-            let part = target.read(object, *size, offset..end).await?;
-            let append = move |_: &str| Ok(crc32c::crc32c_append(crc32c, &part));
-            (offset, crc32c) = (end, target.blocking(object, append).await?);
-        }
-        self.conclude(crc32c).await
+        let next_size = async |offset| self.next_size(offset, *size).await;
+        let checked = read_back(target, (object, *size), self.identity.as_ref(), next_size).await?;
+        self.conclude(checked).await
     }
 
     /// Reports the bytes before `offset` as done, and waits until more may be read. Returns how many.
     async fn next_size(&self, offset: u64, size_max: u64) -> Result<u64> {
-        self.progress.send_modify(|progress| *progress = Ok(Progress { offset, crc32c: None }));
+        self.progress.send_modify(|progress| *progress = Ok(Progress::at(offset)));
         let mut allowed = self.allowed.clone();
         let until = allowed.wait_for(|until| *until > offset).await;
         let until = *until.map_err(|_| failed("the node has ended this transfer"))?;
         Ok((until.min(self.transfer.size) - offset).min(size_max))
     }
 
-    /// Returns the checksum if it is the expected one, and the coordinator still has the lock.
-    async fn conclude(&self, crc32c: u32) -> Result<u32> {
-        if self.transfer.crc32c.is_some_and(|expected| expected != crc32c) {
+    /// Returns the result if it has the expected checksum, and the coordinator still has the lock.
+    async fn conclude(&self, checked: Checked) -> Result<Checked> {
+        if self.transfer.crc32c.is_some_and(|expected| expected != checked.crc32c) {
             let object = &self.transfer.object;
             return Err(failed(&format!("{object} does not match its recorded checksum")));
         }
-        check_lock(&self.target, self.lock).await.map(|()| crc32c)
+        check_lock(&self.target, self.lock).await.map(|()| checked)
     }
 }
 

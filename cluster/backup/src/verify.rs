@@ -1,14 +1,19 @@
-//! Reads a backup back, and compares every file with its checksum.
+//! Reads a backup back: compares every file with its checksum, checks the blocks of the tables, and decides whether a
+//! restore would be exact.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
+use annulus_engine::journal::decode_file;
 use futures_util::{StreamExt as _, stream};
 use indicatif::ProgressBar;
 
+use super::bad_ranges::BadRanges;
 use super::chain::Chain;
-use super::manifest::{Backup, StoredFile, load_file};
+use super::manifest::{Backup, StoredFile, StoredShard, load_file};
 use super::plan::{RestoreOptions, plan_found};
 use super::selection::Point;
+use super::survey::{Replay, Survey, survey};
+use super::table_check::{owner_of, read_back, table_identity};
 use super::target::Target;
 use super::{BackupError, Result};
 
@@ -22,6 +27,8 @@ pub struct Verified {
     pub files: usize,
     /// A message for each file or document that is damaged or missing.
     pub wrong: Vec<String>,
+    /// The complete namespaces of the backup that a restore would leave marked.
+    pub damaged_namespaces: Vec<String>,
     chain: Chain,
 }
 
@@ -41,37 +48,65 @@ pub async fn verify(target: &Target, backup: &Backup, bar: &ProgressBar) -> Resu
         Some(_) => Chain::load(target, backup, |_, _| false).await?,
         None => Chain::default(),
     };
-    let files = || [backup].into_iter().chain(&chain.documents).flat_map(Backup::files);
-    bar.set_length(files().map(|file| file.size).sum());
-    let mut wrong: Vec<String> = chain.damage.iter().map(BackupError::to_string).collect();
-    let checks = stream::iter(files().enumerate()).map(|(index, file)| async move {
-        let checked = match file.is_table() {
-            true => check_table(target, file).await,
-            false => load_file(target, file).await.map(drop),
-        };
+    let documents = || [backup].into_iter().chain(&chain.documents);
+    let shards = documents().flat_map(|document| &document.shards);
+    let files = Vec::from_iter(shards.flat_map(|it| it.files.iter().map(move |file| (it, file))));
+    bar.set_length(files.iter().map(|(_, file)| file.size).sum());
+    let checks = stream::iter(files.iter().enumerate()).map(async |(index, (shard, file))| {
+        let checked = check_file(target, backup, shard, file).await;
         bar.inc(file.size);
-        checked.err().map(|error| (index, error.to_string()))
+        (index, checked)
     });
-    let checks = checks.buffer_unordered(FILES_MAX.min(target.requests_max()));
-    let damaged: BTreeMap<usize, String> = checks.filter_map(std::future::ready).collect().await;
-    wrong.extend(damaged.into_values());
-    Ok(Verified { files: files().count(), wrong, chain })
+    let mut checks: Vec<_> =
+        checks.buffer_unordered(FILES_MAX.min(target.requests_max())).collect().await;
+    checks.sort_by_key(|(index, _)| *index);
+    let mut wrong: Vec<String> = chain.damage.iter().map(BackupError::to_string).collect();
+    wrong
+        .extend(checks.iter().filter_map(|(_, checked)| Some(checked.as_ref().err()?.to_string())));
+
+    // The files of the backup come first.
+    let (mut found, mut checks) = (backup.clone(), checks.into_iter());
+    let (mut reported, mut without_journal) = (backup.damaged_nodes.clone(), BTreeSet::new());
+    for shard in &mut found.shards {
+        for (file, (_, checked)) in shard.files.iter_mut().zip(&mut checks) {
+            if checked.is_err() {
+                reported.insert(shard.node);
+                without_journal.extend(file.is_journal().then_some((shard.node, shard.shard)));
+            }
+            file.bad_ranges = checked.ok().flatten();
+        }
+    }
+    let Survey { mut flaws, findings, .. } = match survey(target, &found, Replay::Always).await {
+        // A target that cannot be read has failed the checks above too.
+        Err(_) if !wrong.is_empty() => Survey::default(),
+        survey => survey?,
+    };
+    wrong.extend(findings.into_iter().filter(|(node, _)| !reported.contains(node)).map(|it| it.1));
+    for (node, shard) in without_journal {
+        backup.add_shard(&mut flaws.unreadable, node, shard);
+    }
+    let (files, damaged_namespaces) = (files.len(), backup.damaged_names(&flaws));
+    Ok(Verified { files, wrong, damaged_namespaces, chain })
 }
 
-async fn check_table(target: &Target, file: &StoredFile) -> Result<()> {
-    let (mut offset, mut crc32c) = (0, 0);
-    while offset < file.size {
-        let range = offset..offset + target.read_size_max();
-        let part = target.read(&file.object, file.size, range).await?;
-        if part.is_empty() {
-            break;
-        }
-        offset += part.len() as u64;
-        let append = move |_: &str| Ok(crc32c::crc32c_append(crc32c, &part));
-        crc32c = target.blocking(&file.object, append).await?;
+/// Returns the bad ranges of a table.
+async fn check_file(
+    target: &Target,
+    backup: &Backup,
+    shard: &StoredShard,
+    file: &StoredFile,
+) -> Result<Option<BadRanges>> {
+    let damaged = |what: &str| BackupError::Negative(format!("{}: {what}", file.object));
+    if !file.is_table() {
+        let bytes = load_file(target, file).await?;
+        let entries = file.is_journal().then(|| decode_file(&bytes)).transpose();
+        return entries.map(|_| None).map_err(|error| damaged(&error.to_string()));
     }
-    match (offset, crc32c) == (file.size, file.crc32c) {
-        true => Ok(()),
-        false => Err(BackupError::Negative(format!("{}: it is damaged", file.object))),
-    }
+    let owner = owner_of(backup.cluster_id()?, shard.shard);
+    let identity = table_identity(owner, &file.name, &file.object);
+    let whole = async |_| Ok(file.size);
+    let checked = read_back(target, (&file.object, file.size), identity.as_ref(), whole).await?;
+    (checked.crc32c == file.crc32c)
+        .then_some(checked.bad_ranges)
+        .ok_or_else(|| damaged("it is damaged"))
 }

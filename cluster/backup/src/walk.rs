@@ -15,6 +15,7 @@ use indicatif::ProgressBar;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::destination::{Destination, Destinations, Item, marker_key};
+use super::holes::Hole;
 use super::merger::Merger;
 use super::reader::{STRIPES, Sources, groups_of};
 use super::{BackupError, Result};
@@ -41,6 +42,15 @@ pub(super) struct Walk<'a> {
     bar: &'a ProgressBar,
 }
 
+/// What a pass has met besides the keys.
+#[derive(Default)]
+pub(super) struct Walked {
+    /// The IDs of the namespaces that contain the marker of a restore.
+    pub(super) marked: BTreeSet<u32>,
+    /// As in [`Merger::found_holes`].
+    pub(super) holes: Vec<(usize, Hole)>,
+}
+
 struct Batch {
     stripe: usize,
     namespace: NamespaceId,
@@ -60,13 +70,12 @@ impl<'a> Walk<'a> {
         Walk { sources, now, batches_max, bar }
     }
 
-    /// Passes the keys of the destinations' namespaces to `consume`, in batches. Returns the IDs of the
-    /// namespaces that contain the marker of a restore.
+    /// Passes the keys of the destinations' namespaces to `consume`, in batches.
     pub(super) async fn all(
         &self,
         destinations: &Destinations,
         consume: impl AsyncFn(NamespaceId, &Destination, Vec<Item>) -> Result<()>,
-    ) -> Result<BTreeSet<u32>> {
+    ) -> Result<Walked> {
         let (sender, mut receiver) = mpsc::channel(STRIPES);
         let threads = (0..STRIPES).map(|stripe| {
             let namespaces = destinations.iter().map(|(id, it)| (*id, OpenBatch::new(it.mode)));
@@ -74,7 +83,7 @@ impl<'a> Walk<'a> {
                 stripe,
                 namespaces: namespaces.collect(),
                 bytes: 0,
-                marked: BTreeSet::new(),
+                walked: Walked::default(),
                 now: self.now,
                 sender: sender.clone(),
             };
@@ -102,13 +111,15 @@ impl<'a> Walk<'a> {
             consume(namespace, destination, items).await
         });
         consumed.buffer_unordered(self.batches_max).try_collect::<()>().await?;
-        let mut marked = BTreeSet::new();
+        let mut walked = Walked::default();
         for thread in threads {
-            marked.extend(thread.await.map_err(|error| BackupError::Failed(error.to_string()))?);
+            let part = thread.await.map_err(|error| BackupError::Failed(error.to_string()))?;
+            walked.marked.extend(part.marked);
+            walked.holes.extend(part.holes);
         }
         let (requests, bytes) = (reader.request_count(), reader.fetched_bytes());
         tracing::debug!(requests, bytes, "read the tables of the backup");
-        Ok(marked)
+        Ok(walked)
     }
 }
 
@@ -131,19 +142,19 @@ struct Collector {
     namespaces: BTreeMap<NamespaceId, OpenBatch>,
     /// Of all unfinished batches.
     bytes: usize,
-    marked: BTreeSet<u32>,
+    walked: Walked,
     now: WallMicros,
     sender: mpsc::Sender<Result<Batch>>,
 }
 
 impl Collector {
-    /// Returns the marked namespaces. An error is sent in place of a batch.
-    fn run(mut self, sources: &Sources) -> BTreeSet<u32> {
+    /// An error is sent in place of a batch.
+    fn run(mut self, sources: &Sources) -> Walked {
         if let Err(error) = self.read(sources) {
             // The pass may have ended already.
             let _ = self.sender.blocking_send(Err(error));
         }
-        self.marked
+        self.walked
     }
 
     fn read(&mut self, sources: &Sources) -> Result<()> {
@@ -153,6 +164,7 @@ impl Collector {
             while merger.next_key()? {
                 self.add(&merger)?;
             }
+            self.walked.holes.append(&mut merger.found_holes);
             tracing::trace!(open_tables = merger.open_tables_max, "merged a token range");
         }
         self.send_all()
@@ -166,7 +178,7 @@ impl Collector {
             return Ok(());
         }
         if key.key == marker_key(key.namespace) {
-            self.marked.insert(key.namespace.0);
+            self.walked.marked.insert(key.namespace.0);
             return Ok(());
         }
         let record = RecordRef { value: Value::EMPTY, ..key }.to_owned();

@@ -57,7 +57,11 @@ fn describe(dir: &Path, name: String) -> io::Result<BackupFile> {
     let mut end = [0; MARKED_SIZE];
     let mark = match name.starts_with("table/") && size >= MARKED_SIZE as u64 {
         true => {
-            file.read_exact_at(&mut end, size - MARKED_SIZE as u64)?;
+            match file.read_exact_at(&mut end, size - MARKED_SIZE as u64) {
+                // The backup copies a bad sector as zeros.
+                Err(error) if error.raw_os_error() == Some(libc::EIO) => end.fill(0),
+                read => read?,
+            }
             Some(crc32c::crc32c(&end))
         }
         false => None,

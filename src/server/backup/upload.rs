@@ -33,7 +33,9 @@ pub(crate) async fn execute(
                 return Err(ServiceError::NotBackupFile(transfer.object.clone()));
             }
             let path = node.shard_dir_in(&dir, transfer.shard as usize).join(&transfer.file);
-            let progress = uploader.advance(&request.name, path, transfer, *offset, *size).await;
+            let progress = uploader
+                .advance_checked(&request.name, (identity.cluster, path), transfer, *offset, *size)
+                .await;
             progress.map(|progress| json!(progress))
         }
     };

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::fd::AsRawFd as _;
 use std::sync::{Arc, RwLock, RwLockWriteGuard};
 use std::time::Duration;
 
@@ -25,6 +26,8 @@ pub(crate) struct State {
     pub large_body_delay: Duration,
     /// How many of the next such requests get no response.
     pub unanswered: usize,
+    /// How many of the next conditional requests end with a reset. Every second one is applied first.
+    pub conditional_resets: usize,
     /// Whether parts of multipart uploads are refused.
     pub refuses_parts: bool,
     /// Whether uploads without a checksum are refused, as with Object Lock.
@@ -90,6 +93,15 @@ fn serve(mut stream: &TcpStream, state: &RwLock<State>) -> io::Result<()> {
         #[expect(clippy::disallowed_methods, reason = "the link is slow in real time")]
         std::thread::sleep(delay);
     }
+    let mut locked = state.write().expect("no request has panicked");
+    if locked.conditional_resets > 0 && request.headers.contains_key("if-none-match") {
+        locked.conditional_resets -= 1;
+        if locked.conditional_resets.is_multiple_of(2) {
+            locked.respond(request);
+        }
+        return reset_on_close(stream);
+    }
+    drop(locked);
     let access_key = request
         .headers
         .get("authorization")
@@ -120,6 +132,22 @@ fn serve(mut stream: &TcpStream, state: &RwLock<State>) -> io::Result<()> {
         body.len()
     )?;
     stream.write_all(&body)
+}
+
+fn reset_on_close(stream: &TcpStream) -> io::Result<()> {
+    let (linger, socket) = (libc::linger { l_onoff: 1, l_linger: 0 }, stream.as_raw_fd());
+    let size = libc::socklen_t::try_from(size_of_val(&linger)).expect("two numbers");
+    // SAFETY: the socket is open, and `linger` has `size` readable bytes.
+    let set = unsafe {
+        libc::setsockopt(
+            socket,
+            libc::SOL_SOCKET,
+            libc::SO_LINGER,
+            (&raw const linger).cast(),
+            size,
+        )
+    };
+    if set == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 fn read_request(stream: &TcpStream) -> io::Result<Request> {

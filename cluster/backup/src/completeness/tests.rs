@@ -97,6 +97,32 @@ fn restore_to_a_time_never_starts_from_a_backup_that_lacks_a_wanted_namespace() 
 }
 
 #[test]
+fn restore_to_a_time_prefers_an_exact_backup_whose_archive_reaches_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let target = open_target(dir.path(), false);
+    let base = async |point, name: &str| {
+        let options = RestoreOptions::new(None, point, vec![(name.to_owned(), name.to_owned())]);
+        plan(&target, &options).await.unwrap().backup.sequence.unwrap()
+    };
+    run(async {
+        document(1, backup_of(&[1, 2, 3])).store(&target, BACKUPS).await.unwrap();
+        let mut damaged = document(2, backup_of(&[1, 2, 3]));
+        damaged.damaged_namespaces = vec!["cache".to_owned()];
+        damaged.store(&target, BACKUPS).await.unwrap();
+        for (moment, interval) in (1..).zip(archive(2, |_, report| Some(report))) {
+            let mut step = Backup::new(format!("{moment:016x}"));
+            (step.cluster, step.moment) = (CLUSTER.to_owned(), moment);
+            step.set_interval(interval);
+            step.store(&target, ARCHIVE).await.unwrap();
+        }
+        for point in [Point::Latest, Point::Time(time(15))] {
+            assert_eq!((base(point, "orders").await, base(point, "cache").await), (2, 1));
+        }
+        assert_eq!(base(Point::Backup, "cache").await, 2);
+    });
+}
+
+#[test]
 fn older_backup_leads_past_a_newer_one_that_the_archive_cannot_continue() {
     let dir = tempfile::tempdir().unwrap();
     let target = open_target(dir.path(), false);

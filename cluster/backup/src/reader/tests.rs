@@ -5,7 +5,9 @@ use std::io::Write as _;
 use annulus_engine::disk::{Disk as _, OpenMode};
 use annulus_engine::identity::Identity;
 use annulus_engine::model::rng::Rng;
-use annulus_engine::model::{Dot, Kind, OriginId, PartitionId, RecordRef, Value, WallMicros};
+use annulus_engine::model::{
+    Dot, Kind, OriginId, PartitionId, RecordRef, SeenSet, Value, WallMicros,
+};
 use annulus_engine::sstable::table::read_footer;
 use annulus_engine::sstable::{TableId, TableIdentity, TableOptions, TableWriter, file_salt};
 use annulus_engine::tables::{
@@ -98,7 +100,7 @@ impl Builder {
                 (name.clone(), format!("{node}/{name}.gz"))
             };
             self.target.put(&object, bytes).await.unwrap();
-            files.push(StoredFile { name, object, size, crc32c });
+            files.push(StoredFile { name, object, size, crc32c, ..StoredFile::default() });
         }
         self.backup.shards.push(StoredShard { node, files, ..StoredShard::default() });
     }
@@ -160,7 +162,7 @@ async fn write_table(path: &Path, id: TableId, writes: &[Write]) -> TableSummary
         expiring_count: 0,
         min_expiry_ms: 0,
         max_expiry_ms: 0,
-        max_timestamp: Timestamp::ZERO,
+        max_timestamp: meta.max_timestamp,
         written_ms: 0,
     }
 }
@@ -168,6 +170,7 @@ async fn write_table(path: &Path, id: TableId, writes: &[Write]) -> TableSummary
 fn read_all(sources: &Sources) -> Outcome {
     let (group, mut live, mut open_tables_max) =
         (NAMESPACE.placement_group().range(), Vec::new(), 0);
+    let mut holes = Vec::new();
     for segment in (0..STRIPES).flat_map(|stripe| sources.segments(group, stripe)) {
         let mut merger = Merger::new(sources, &segment);
         while merger.next_key().unwrap() {
@@ -177,10 +180,11 @@ fn read_all(sources: &Sources) -> Outcome {
             }
         }
         open_tables_max = open_tables_max.max(merger.open_tables_max);
+        holes.append(&mut merger.found_holes);
     }
     Outcome {
         live,
-        damaged_nodes: sources.damaged_nodes(),
+        damaged_nodes: sources.damaged_nodes(&sources.flaws(&holes)),
         open_tables_max,
         requests: sources.reader.request_count(),
         amplification: sources.reader.fetched_bytes() as f64 / sources.table_bytes() as f64,
@@ -268,19 +272,46 @@ fn damage_loses_only_what_cannot_be_read() {
         let file = LocalDisk.open(&path, OpenMode::Read).await.unwrap();
         let index_at =
             usize::try_from(read_footer(&file, &identity).await.unwrap().index_offset()).unwrap();
-        for (offset, keys, is_reported) in [
-            (50_000, 90..100, true),
-            (index_at + 40, 100..101, false),
-            (intact.len() - 9, 0..1, true),
+        let (block, index, footer) = (50_000, index_at + 40, intact.len() - 9);
+        for (offsets, keys, is_reported) in [
+            (&[block][..], 90..100, true),
+            (&[index], 100..101, false),
+            (&[footer], 100..101, false),
+            (&[index, block], 90..100, true),
+            (&[footer, 5, block], 85..100, true),
         ] {
             let mut bytes = intact.clone();
-            bytes[offset] ^= 1;
+            offsets.iter().for_each(|offset| bytes[*offset] ^= 1);
             std::fs::write(&path, bytes).unwrap();
             let outcome = builder.restore().await;
-            assert!(keys.contains(&outcome.live.len()), "{offset}: {}", outcome.live.len());
-            assert_eq!(outcome.damaged_nodes.contains(&1), is_reported, "{offset}");
+            assert!(keys.contains(&outcome.live.len()), "{offsets:?}: {}", outcome.live.len());
+            assert_eq!(outcome.damaged_nodes.contains(&1), is_reported, "{offsets:?}");
         }
     });
+}
+
+#[test]
+fn replica_without_records_proves_that_a_key_beside_a_hole_was_deleted() {
+    for is_missing in [false, true] {
+        run(async {
+            let (mut builder, mut edit) = (Builder::new(false), TableSetEdit::default());
+            let mut seen = SeenSet::new();
+            seen.void_up_to(OriginId(1), 3, Timestamp(3));
+            let replica = Replica { incarnation: 1, seen: seen.into() };
+            edit.facts.replicas.push((partition(0), replica));
+            let [values, tombstones] = [2, 3].map(|it| Vec::from_iter(writes(0, 100, it)));
+            let tables = [(Level::Last, values), (Level::Upper { order: 1 }, tombstones)];
+            builder.add_node(&tables, &edit).await;
+            builder.add_node(&[], &edit).await;
+            let path = builder.dir.path().join("target/1").join(TableId(2).file_name());
+            let mut bytes = std::fs::read(&path).unwrap();
+            bytes[40] ^= 1;
+            if is_missing { std::fs::remove_file(path) } else { std::fs::write(path, bytes) }
+                .unwrap();
+            let outcome = builder.restore().await;
+            assert_eq!((outcome.live, outcome.damaged_nodes), (Vec::new(), [1].into()));
+        });
+    }
 }
 
 #[test]

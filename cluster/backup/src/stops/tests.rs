@@ -82,10 +82,11 @@ impl Fixture {
     /// Stops a node at this second, with one file in its journal `sequence`.
     async fn stop(&self, node: u32, sequence: u64, ended: u64) {
         let name = format!("{sequence}-{node}.jnl");
-        std::fs::write(self.dir.path().join(JOURNAL_DIR).join(&name), b"writes").unwrap();
+        let without_entries = b"ANNJRNL1\0\0\0\0\0\0\0\0";
+        std::fs::write(self.dir.path().join(JOURNAL_DIR).join(&name), without_entries).unwrap();
         let report = report(10 * sequence - 10, ended);
         let instance = report.instance;
-        let open = SuspendedJournal { sequence, report, files: vec![(name, 6)] };
+        let open = SuspendedJournal { sequence, report, files: vec![(name, 16)] };
         let moment = moment(ended);
         let shard = Suspended { log_end: 0, created_us: 0, moment, ended: Vec::new(), open };
         let stopped = StoppedNode::new(

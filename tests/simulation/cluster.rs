@@ -7,7 +7,7 @@ use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_net::wire::status::Status;
 use annulus_tests::calls::{CallMix, Target};
 use annulus_tests::cluster::{
-    ClusterOptions, FEW, FULL_DISK_BYTES, LWW, REGISTERS, SIBLINGS, SimCluster,
+    BackupStats, ClusterOptions, FEW, FULL_DISK_BYTES, LWW, REGISTERS, SIBLINGS, SimCluster,
 };
 use annulus_tests::cluster_scenario::ClusterScenario;
 use annulus_tests::history::Call;
@@ -205,7 +205,17 @@ fn guarantees_hold_when_old_disk_copies_replace_nodes() {
     assert!(answered > 2_000 && refused > 15, "{answered} {refused}");
 }
 
-/// A restore may refuse, but most must succeed, or the scenarios would check nothing.
+/// Damage on the nodes and in the target must leave many restores exact, and mark some.
+#[test]
+#[ignore = "slow"]
+fn restores_beside_damage_are_exact_or_marked() {
+    let stats = run_feature_seeds("backups");
+    let count = |of: fn(&BackupStats) -> u64| stats.iter().map(|it| of(&it.backups)).sum::<u64>();
+    let counts = [count(|it| it.exact_beside_damage), count(|it| it.marked), count(|it| it.kept)];
+    assert!(counts[0] > 30 && counts[1] > 5 && counts[2] > 1, "{counts:?}");
+}
+
+/// The injected faults must excuse each refusal. Most restores must succeed, or the scenarios would check nothing.
 #[test]
 #[ignore = "slow"]
 fn restores_to_random_times_contain_acknowledged_writes() {

@@ -16,6 +16,7 @@
 //! changes, `history_log.rs` the clients' histories, `drive.rs` the event loop, `findings.rs` the checks
 //! after a run, `restores.rs` disks restored from a copy, `archives.rs` backups and the archive,
 //! `point_in_time.rs` restores of them, `backups.rs` backups as earlier releases make them,
+//! `backup_target.rs` their files, `archive_faults.rs` the excuses for refusing them,
 //! `redis.rs` the Redis clients, `items.rs` the clients of ordered items, `scripted.rs` clients that are
 //! `async` functions, `monitor.rs` the faults and the readiness of nodes.
 //! `observer.rs` records what clients cannot see, and `planted.rs` has bugs that test the checkers.
@@ -23,7 +24,9 @@
 //! `damage.rs` damages files, and `survey.rs` finds the records that a disk still has.
 //! Nodes are numbered from 0; as origins of writes, from 1.
 
+mod archive_faults;
 mod archives;
+mod backup_target;
 mod backups;
 mod burst;
 mod client;
@@ -70,6 +73,7 @@ use annulus_net::wire::status::Status as ReplyStatus;
 use annulus_node::ConnectionKey;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metrics::ShardSnapshot;
+pub use backup_target::BackupStats;
 use client::Client;
 pub use damage::{Aim, Damage};
 pub use drives::{DriveEvent, DriveStats};

@@ -19,7 +19,7 @@ use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::sim::Rng;
 
 use crate::checker::{Tally, Violation, describe};
-use crate::cluster::{ClusterOptions, DriveStats, HedgeStats, REGISTERS, SimCluster};
+use crate::cluster::{BackupStats, ClusterOptions, DriveStats, HedgeStats, REGISTERS, SimCluster};
 use crate::fault_plan::{self, ScenarioEvent, Severity};
 
 const MS: u64 = 1_000_000;
@@ -104,6 +104,8 @@ pub struct ScenarioStats {
     pub restricted_writes: (u64, u64),
     /// Restores that were checked, and those that were refused.
     pub restores: (u64, u64),
+    /// What has become of the backups.
+    pub backups: BackupStats,
     /// Whether the cluster raised its format version.
     pub is_upgraded: bool,
     /// The results that passed without being proved correct.
@@ -126,6 +128,9 @@ impl ClusterScenario {
         let mut rng = Rng::new(self.options.seed ^ 0x7E11);
         let mut interrupted = 0;
         let upgrades = self.finalizations > 0 && !cluster.is_finalized();
+        if self.backups + self.restore_points > 0 {
+            cluster.damage_backups(self.options.seed ^ 0xDA3A);
+        }
         if self.restore_points > 0 {
             cluster.archive();
         }
@@ -212,6 +217,7 @@ impl ClusterScenario {
             hedges: cluster.hedge_stats(),
             restricted_writes: cluster.restricted_writes(),
             restores: cluster.restores(),
+            backups: cluster.backup_stats(),
             is_upgraded: upgrades && cluster.is_finalized(),
             tally: cluster.tally(),
         };
@@ -287,7 +293,7 @@ impl ClusterScenario {
         }
         plan.extend(self.draw_full_disks(rng));
         for _ in 0..self.backups {
-            plan.push((rng.below(self.nanos), ScenarioEvent::BackUp));
+            plan.extend(self.draw_backup(rng, ScenarioEvent::BackUp));
         }
         if self.restore_points > 0 {
             plan.extend(self.draw_archive(rng));
@@ -337,6 +343,18 @@ impl ClusterScenario {
         plan
     }
 
+    /// Draws the time of a backup. Before half of them, one node keeps the tombstones that the others purge.
+    fn draw_backup(&self, rng: &mut Rng, backup: ScenarioEvent) -> Vec<(u64, ScenarioEvent)> {
+        let at = rng.below(self.nanos);
+        if rng.one_in(2) {
+            return vec![(at, backup)];
+        }
+        let spared = u32::try_from(rng.below(self.options.nodes.into())).expect("a few");
+        let flush = (rng.between(at / 2, at), ScenarioEvent::FlushAll);
+        let events = [ScenarioEvent::PurgeExcept(spared), backup, ScenarioEvent::Quiet(false)];
+        [flush].into_iter().chain(events.map(|event| (at, event))).collect()
+    }
+
     /// Draws the steps of an archive, further backups, and the times to restore.
     fn draw_archive(&self, rng: &mut Rng) -> Vec<(u64, ScenarioEvent)> {
         let interval = [300, 1_000, 3_000][rng.index(3)] * MS;
@@ -344,7 +362,7 @@ impl ClusterScenario {
             (1..=self.nanos / interval).map(|step| (step * interval, ScenarioEvent::Archive));
         let mut plan: Vec<_> = steps.collect();
         for _ in 0..rng.below(3) {
-            plan.push((rng.below(self.nanos), ScenarioEvent::BackUpWithJournals));
+            plan.extend(self.draw_backup(rng, ScenarioEvent::BackUpWithJournals));
         }
         // With correct clocks a restore is exact.
         let steps_us = if self.steps > 0 { CLOCK_OFFSET_MAX_US } else { 0 };

@@ -96,6 +96,8 @@ pub enum ScenarioEvent {
     Place(u8, u8),
     /// A backup is made and read back. No trouble, if all is well.
     BackUp,
+    /// Clients pause, and all nodes but this one purge their tombstones.
+    PurgeExcept(u32),
     /// The archive stores its latest writes.
     Archive,
     /// A full backup for the archive.
@@ -259,6 +261,7 @@ impl ScenarioEvent {
             ScenarioEvent::SetClock(node, micros) => cluster.set_clock(*node, *micros),
             ScenarioEvent::FlushAll => cluster.flush_all(),
             ScenarioEvent::BackUp => cluster.back_up(),
+            ScenarioEvent::PurgeExcept(node) => cluster.purge_except(*node),
             ScenarioEvent::Archive => cluster.archive(),
             ScenarioEvent::BackUpWithJournals => _ = cluster.back_up_with_journals(),
             ScenarioEvent::PlanRestore(skew_us) => cluster.plan_restore(*skew_us),

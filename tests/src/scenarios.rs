@@ -59,7 +59,7 @@ pub const SCENARIOS: &[Scenario] = &[
     cluster("copies", ClusterScenario::draw_with_copies_that_move, 0..40),
     cluster("counts", ClusterScenario::draw_with_replica_counts, 0..12),
     cluster("users", ClusterScenario::draw_with_users, 0..40),
-    cluster("backups", ClusterScenario::draw_with_backups, 0..0),
+    cluster("backups", ClusterScenario::draw_with_backups, 0..24),
     cluster("archives", ClusterScenario::draw_with_archive, 8..28),
     other("redis", run_redis, 0..16),
     other("increments", run_increments, 0..8),

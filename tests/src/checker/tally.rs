@@ -38,8 +38,6 @@ pub struct Tally {
     pub undecided_keys: Share,
     /// Reads that failed after all faults had ended, and succeeded when they were repeated.
     pub repeated_reads: Share,
-    /// Restores that were refused.
-    pub refused_restores: Share,
     /// Mirrors of change feeds that could not be compared with the replicas.
     pub unaudited_mirrors: Share,
     /// Changes of the schema that an undetected copy has reverted.
@@ -74,12 +72,11 @@ impl Tally {
     }
 
     /// Each kind with its limit per thousand results, and an allowance for one unlucky run.
-    fn rows(&self) -> [(&'static str, Share, u64, u64); 6] {
+    fn rows(&self) -> [(&'static str, Share, u64, u64); 5] {
         [
             ("reads excused by a loss", self.excused_reads, 20, 200),
             ("linearizable keys undecided", self.undecided_keys, 1, 0),
             ("final reads repeated", self.repeated_reads, 10, 60),
-            ("restores refused", self.refused_restores, 400, 24),
             ("mirrors not audited", self.unaudited_mirrors, 50, 8),
             ("schemas reverted by a copy", self.reverted_schemas, 2, 8),
         ]
@@ -92,7 +89,6 @@ impl Sum for Tally {
             excused_reads: sum.excused_reads.plus(it.excused_reads),
             undecided_keys: sum.undecided_keys.plus(it.undecided_keys),
             repeated_reads: sum.repeated_reads.plus(it.repeated_reads),
-            refused_restores: sum.refused_restores.plus(it.refused_restores),
             unaudited_mirrors: sum.unaudited_mirrors.plus(it.unaudited_mirrors),
             reverted_schemas: sum.reverted_schemas.plus(it.reverted_schemas),
         })

@@ -1,21 +1,25 @@
 //! Full backups and the archive of a simulated cluster, recorded while clients write and nodes fail.
 //!
 //! Invariant: the recorders, intervals and journal files are those of production. Only the requests
-//! to the nodes and the target are replaced. `point_in_time.rs` restores from what is stored here.
+//! to the nodes are replaced. `point_in_time.rs` restores from what is stored here and in `backup_target.rs`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use annulus_backup::internal::Extent;
 use annulus_backup::interval::{Interval, NodeReport, Position};
 use annulus_backup::recorder::{ARCHIVE_PREFIX, Rotated, ShardReport};
 use annulus_engine::Result;
 use annulus_engine::disk::{Disk as _, File as _, OpenMode};
-use annulus_engine::model::{Record, Timestamp};
+use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime as _;
 
 use super::SimCluster;
-use super::backups::{Part, read_back};
+use super::archive_faults::RotationFaults;
+use super::backup_target::BackupTarget;
+use super::backups::Part;
 use super::point_in_time::RestorePoint;
+use crate::checker::Violation;
 
 /// The longest delay between the requests to two nodes, in nanoseconds.
 const REQUEST_NANOS_MAX: [u64; 4] = [10_000, 1_000_000, 20_000_000, 200_000_000];
@@ -33,14 +37,23 @@ pub(super) struct Stored {
     /// The same without the shards that have lost their disk and not caught up.
     intact: Interval,
     pub(super) journals: Vec<StoredJournal>,
-    /// The records of the snapshots; none in the archive.
-    pub(super) records: Vec<Record>,
+}
+
+/// A complete backup.
+pub(super) struct StoredBackup {
+    pub(super) stored: Stored,
+    /// Its index in the target.
+    pub(super) index: usize,
+    /// When it began and ended.
+    pub(super) period: (Instant, Instant),
 }
 
 /// The content of the target, and the restores that are still to be checked.
 #[derive(Default)]
 pub(super) struct Archive {
-    pub(super) backups: Vec<Stored>,
+    pub(super) target: BackupTarget,
+    pub(super) rotations: Vec<RotationFaults>,
+    pub(super) backups: Vec<StoredBackup>,
     pub(super) documents: Vec<Stored>,
     /// Number of the open journal; 0 before the archive begins.
     sequence: u64,
@@ -69,7 +82,8 @@ impl SimCluster {
     pub fn archive(&mut self) {
         self.archive.sequence += 1;
         let (name, sequence) = (archive_name(), self.archive.sequence);
-        let (mut parts, rotated, round_us) = self.rotate(self.parts(&name), sequence, Pause::No);
+        let (mut parts, rotated, round_us) =
+            self.rotate(&name, self.parts(&name), sequence, Pause::No);
         let position = Position::new(name.clone(), sequence - 1);
         let all: Vec<u32> = rotated.keys().copied().collect();
         let mut stored = self.collect(&mut parts, position, &rotated, round_us);
@@ -117,22 +131,23 @@ impl SimCluster {
     /// Makes a full backup of the nodes that reply. Returns whether they were enough.
     pub fn back_up_with_journals(&mut self) -> bool {
         let name = format!("backup-{}", self.turns);
-        let (mut parts, ..) = self.rotate(self.parts(&name), 1, Pause::No);
+        let began = self.now();
+        let (mut parts, ..) = self.rotate(&name, self.parts(&name), 1, Pause::No);
+        let amnesia = self.shards_with_amnesia();
         self.on_all(&mut parts, |part| {
             let (shard, dir) = (part.shard.clone(), part.dir.join("snapshot"));
             async move { shard.snapshot(&dir).await }
         });
         let mut point = self.begin_point(0);
-        let (mut parts, rotated, round_us) = self.rotate(parts, 2, Pause::Yes);
+        let (mut parts, rotated, round_us) = self.rotate(&name, parts, 2, Pause::Yes);
         point.latest = self.now();
         let position = Position::new(name.clone(), 1);
-        let mut stored = self.collect(&mut parts, position, &rotated, round_us);
+        let stored = self.collect(&mut parts, position, &rotated, round_us);
         let hosts = self.nodes.iter_mut().flat_map(|node| &mut node.hosts);
         hosts.for_each(|host| host.recorder.stop(&name));
         let count = parts.len();
         parts.iter_mut().for_each(|part| part.dir.push("snapshot"));
-        let records = self.on_all(&mut parts, |part| read_back(part, Timestamp::MAX));
-        stored.records = records.into_iter().flatten().collect();
+        let snapshots = self.read_snapshots(&mut parts, &amnesia);
         let namespaces = stored.interval.namespaces();
         let missing = stored.interval.missing_nodes();
         // As in production, a node that has lost a disk cannot stand in for a missing one.
@@ -140,9 +155,20 @@ impl SimCluster {
         let is_complete = count > 0 && parts.len() == count && counted.check(&namespaces).is_ok();
         self.note(format!("a backup without nodes {missing:?}; complete: {is_complete}"));
         if is_complete {
-            self.archive.backups.push(stored);
+            let index = self.store_backup(snapshots, Extent::Journals(&stored.interval));
+            self.archive.backups.push(StoredBackup {
+                stored,
+                index,
+                period: (began, point.latest),
+            });
             point.backup = Some(self.archive.backups.len() - 1);
             self.archive.points.push(point);
+        } else if parts.len() == count
+            && !self.may_refuse_backup(began, amnesia.iter().map(|(node, _)| *node))
+        {
+            let what =
+                format!("the backup at {began:?} is refused, although enough nodes were healthy");
+            self.broken.push(Violation { checker: "backup", key: 0, event: None, what });
         }
         is_complete
     }
@@ -158,6 +184,7 @@ impl SimCluster {
     /// many microseconds it took.
     fn rotate(
         &mut self,
+        series: &str,
         mut parts: Vec<Part>,
         sequence: u64,
         pause: Pause,
@@ -181,7 +208,7 @@ impl SimCluster {
             }
             for part in parts.iter().filter(|part| part.address.node == node) {
                 let host = &mut self.nodes[node as usize].hosts[part.address.shard as usize];
-                rotated.insert(node, host.rotate(&name_of(part), &part.dir, sequence));
+                rotated.insert(node, host.rotate(series, &part.dir, sequence));
             }
             if pause == Pause::Yes {
                 self.pause(node);
@@ -191,6 +218,7 @@ impl SimCluster {
             rotated.keys().for_each(|node| self.resume(*node));
         }
         parts.retain(|part| rotated.contains_key(&part.address.node));
+        self.note_rotation(began, series == archive_name(), &rotated.keys().copied().collect());
         (parts, rotated, self.now().nanos_since(began) / 1000 + 1)
     }
 
@@ -228,17 +256,8 @@ impl SimCluster {
         let mut reports: Vec<NodeReport> = shards.into_iter().map(report).collect();
         let interval = Interval::new(position.clone(), &reports, round_us);
         reports.iter_mut().for_each(|it| it.leave_out(self.rebuilding_shards(it.node - 1)));
-        Stored {
-            interval,
-            intact: Interval::new(position, &reports, round_us),
-            journals,
-            records: Vec::new(),
-        }
+        Stored { interval, intact: Interval::new(position, &reports, round_us), journals }
     }
-}
-
-fn name_of(part: &Part) -> String {
-    part.dir.file_name().expect("the name of the series").to_string_lossy().into_owned()
 }
 
 async fn read_files(

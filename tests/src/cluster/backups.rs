@@ -5,19 +5,17 @@
 //! was written later.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use annulus_backup::merge::live_values;
+use annulus_backup::internal::Extent;
 use annulus_engine::Result;
-use annulus_engine::model::{Kind, NamespaceId, Record, Timestamp, TokenRange};
-use annulus_engine::options::Options;
+use annulus_engine::model::Timestamp;
 use annulus_engine::runtime::{Class, Runtime as _};
-use annulus_engine::shard::{ScanRequest, Shard};
 use annulus_engine::sim::{SimDisk, SimRuntime};
-use annulus_node::metadata::namespaces;
 
+use super::backup_target::Restored;
 use super::history_log::key_name;
 use super::host::{Host, SimShard};
 use super::{LWW, SIBLINGS, SimCluster};
@@ -26,6 +24,8 @@ use crate::network::ShardAddress;
 
 /// How long a step may take on a node before it counts as missing, in nanoseconds of virtual time.
 const STEP_NANOS: u64 = 3_000_000_000;
+/// Time for the replicas to agree that a tombstone may be purged, in nanoseconds.
+const PURGE_NANOS: u64 = 3_000_000_000;
 /// Backups have numbers above those of all clients.
 const FIRST_CLIENT: u32 = 1 << 20;
 
@@ -47,6 +47,20 @@ impl Part {
 }
 
 impl SimCluster {
+    /// Lets all nodes but one purge their tombstones, with the clients paused. That node keeps its latest writes in memory,
+    /// so a backup finds them in a new table, above the values that they have replaced.
+    pub fn purge_except(&mut self, spared: u32) {
+        self.quiet();
+        for nanos in [PURGE_NANOS, PURGE_NANOS / 10, PURGE_NANOS / 10] {
+            self.drive(nanos);
+            let others = (0..).zip(&self.nodes).filter(|(node, _)| *node != spared);
+            for shard in others.flat_map(|(_, node)| &node.hosts).filter_map(Host::shard) {
+                shard.request_compaction(None, self.now());
+            }
+        }
+        self.drive(PURGE_NANOS / 10);
+    }
+
     /// Makes a backup of the nodes that are up, and reads it back.
     pub fn back_up(&mut self) {
         let number = u32::try_from(self.turns).unwrap_or(u32::MAX);
@@ -65,6 +79,7 @@ impl SimCluster {
                 }
             }
         }
+        let amnesia = self.shards_with_amnesia();
         let begun = self.on_all(&mut parts, |part| {
             let (shard, dir) = (part.shard.clone(), part.dir.clone());
             async move { shard.begin_snapshot(&dir).await.map(|()| shard.clock_last()) }
@@ -81,36 +96,41 @@ impl SimCluster {
             async move { shard.end_snapshot(&dir, moment).await }
         });
         let (after, returned) = (self.generations(), self.now());
-        let found = self.on_all(&mut parts, |part| read_back(part, moment));
-        let mut records: BTreeMap<(NamespaceId, Vec<u8>), Vec<Record>> = BTreeMap::new();
-        for record in found.into_iter().flatten() {
-            records.entry((record.namespace, record.key.clone())).or_default().push(record);
-        }
+        let snapshots = self.read_snapshots(&mut parts, &amnesia);
         let nodes: BTreeSet<u32> = parts.iter().map(|part| part.address.node).collect();
-        let members = self.member_numbers().len();
-        let missing = members.saturating_sub(nodes.len());
+        let members = self.member_numbers();
+        let absent = members.iter().filter(|node| !nodes.contains(node));
+        let missing_nodes = Vec::from_iter(absent.map(|node| node + 1));
+        let (members, missing) = (members.len(), missing_nodes.len());
         self.note(format!("a backup of {} of {members} nodes at {moment:?}", nodes.len()));
+        // Partitions may have moved while the snapshots ended: a real backup is then begun anew.
+        let is_made = before == after && before.len() == 1 && !nodes.is_empty();
+        let schema = self.nodes.iter().flat_map(|node| &node.hosts).find_map(Host::schema);
+        let restored = schema.filter(|_| is_made).and_then(|schema| {
+            let extent = Extent::Legacy { moment, schema: &schema, missing_nodes };
+            let index = self.store_backup(snapshots, extent);
+            self.restore_backup(index, &self.namespaces_of_backup(index), Vec::new(), wall)
+        });
         let small = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
         for (namespace, key, read) in reads {
             let replicas = usize::from(self.history_log.replicas(namespace)).min(members);
-            let primaries = small(replicas.saturating_sub(missing));
-            // Partitions may have moved while the snapshots ended: a real backup is then begun anew. Without any
-            // replica of a key it is refused.
-            if before != after || before.len() != 1 || primaries == 0 {
+            let present = small(replicas.saturating_sub(missing));
+            // Without any replica of a key it is refused.
+            let is_exact =
+                |it: &&Restored| present > 0 && !it.contents.damaged.contains(&namespace);
+            let Some(restored) = restored.as_ref().filter(is_exact) else {
                 self.history_log.end_read(namespace, read, returned, Answer::NotStarted);
                 continue;
-            }
-            let mode = match namespace {
-                SIBLINGS => namespaces::Mode::Siblings,
-                _ => namespaces::Mode::Lww,
             };
-            let of_key = records.get(&(namespace, key_name(key))).map_or(&[][..], Vec::as_slice);
-            let values = live_values(of_key, mode, wall);
-            let values = self
-                .history_log
-                .seen(key, values.iter().map(|it| (it.version, it.expiry_ms, &it.value[..])));
-            let answers = small(nodes.len());
-            let reading = Reading { values, as_of: Timestamp::ZERO, answers, primaries };
+            let values = restored.contents.values.get(&(namespace, key_name(key)));
+            let values =
+                values.into_iter().flatten().map(|it| (it.version, it.expiry_ms, &it.value[..]));
+            let values = self.history_log.seen(key, values);
+            // Damage that leaves no marker costs no write that a majority has.
+            let intact = present.saturating_sub(small(restored.impaired.len()));
+            let primaries = intact.max(small(replicas - replicas / 2)).min(present);
+            let reading =
+                Reading { values, as_of: Timestamp::ZERO, answers: small(nodes.len()), primaries };
             self.history_log.end_read(namespace, read, returned, Answer::Values(reading));
         }
     }
@@ -149,37 +169,5 @@ impl SimCluster {
         parts.retain(|part| !lost.contains(&part.address.node));
         done.retain(|(node, _)| !lost.contains(node));
         done.into_iter().map(|(_, value)| value).collect()
-    }
-}
-
-/// All records of a snapshot, as a restore reads them.
-pub(super) fn read_back(
-    part: &Part,
-    moment: Timestamp,
-) -> impl Future<Output = Result<Vec<Record>>> + use<> {
-    let (disk, runtime, dir) = (part.disk.clone(), part.runtime.clone(), part.dir.clone());
-    // As a restore opens it: a shard that is alone would declare its next writes void.
-    let (identity, options) =
-        (*part.shard.identity(), Options { alone: false, ..*part.shard.options() });
-    async move {
-        let shard = Shard::open_at(disk, runtime, &dir, &identity, options, moment).await?;
-        let request = ScanRequest {
-            range: TokenRange::FULL,
-            after: None,
-            namespace: None,
-            newer_than: Timestamp::ZERO,
-        };
-        let mut records = Vec::new();
-        shard
-            .scan(&request, &mut |record| {
-                records.push(record.to_owned());
-                true
-            })
-            .await?;
-        let filled = |record: Record| match record.kind {
-            Kind::Siblings => shard.filled(&record),
-            _ => Ok(record),
-        };
-        records.into_iter().map(filled).collect()
     }
 }

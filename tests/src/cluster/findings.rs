@@ -242,13 +242,11 @@ impl SimCluster {
     /// The results of the run so far that passed without being proved correct.
     #[must_use]
     pub fn tally(&self) -> Tally {
-        let (checked, refused) = self.restores();
-        let refused_restores = Share { unproved: refused, total: checked + refused };
         let keys = self.histories().map(|(_, history)| Tally::of(history));
         let schemas = self.common.generations.borrow();
         let reverted_schemas =
             Share { unproved: schemas.reverted.len() as u64, total: schemas.count() as u64 };
-        keys.chain([Tally { refused_restores, reverted_schemas, ..self.audits }]).sum()
+        keys.chain([Tally { reverted_schemas, ..self.audits }]).sum()
     }
 
     /// The namespace and key that a violation is about.

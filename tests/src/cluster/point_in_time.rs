@@ -2,18 +2,19 @@
 //!
 //! Invariant: a restore counts as a read of each key that begins the allowed clock skew before its
 //! point in time, and ends as long after it. So the checkers of all other reads find a missing
-//! write, a deleted key that is back, and a write from after that time. A restore may also refuse.
+//! write, a deleted key that is back, and a write from after that time. A restore may refuse only where
+//! `archive_faults.rs` allows it, and keep a marker only where `backup_target.rs` does.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_backup::merge::live_values;
+use annulus_backup::history::StoredNamespace;
 use annulus_backup::selection::{Point, Refusal, Selection, is_ambiguous, select};
-use annulus_backup::sorter::Sorter;
+use annulus_backup::sorter::{Run, Sorter};
 use annulus_engine::journal::decode_file;
-use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, TokenRange, WallMicros};
-use annulus_node::metadata::namespaces::Mode;
+use annulus_engine::model::{Instant, NamespaceId, Timestamp, WallMicros};
 
-use super::archives::{Stored, archive_name};
+use super::archives::{Stored, StoredBackup, archive_name};
+use super::backup_target::Restored;
 use super::history_log::key_name;
 use super::{REGISTERS, SIBLINGS, SimCluster};
 use crate::checker::{Violation, restore};
@@ -23,8 +24,6 @@ use crate::history::{Answer, EventId, Reading, Seen};
 const FIRST_CLIENT: u32 = 1 << 24;
 /// Small enough that the sorter writes and merges many runs.
 const SORTER_MEMORY: usize = 8 << 10;
-
-type Records = BTreeMap<(NamespaceId, Vec<u8>), Vec<Record>>;
 
 /// A restore that is planned.
 pub(super) struct RestorePoint {
@@ -41,10 +40,12 @@ pub(super) struct RestorePoint {
     reads: Vec<(NamespaceId, u32, Option<EventId>)>,
 }
 
-/// What a restore has produced.
-struct Restored {
-    records: Records,
-    namespaces: Vec<(u32, String)>,
+/// What a restore reads.
+struct Selected {
+    /// The index of its backup in the target.
+    backup: usize,
+    journals: Vec<Run>,
+    namespaces: Vec<StoredNamespace>,
     /// The most nodes that were missing in two consecutive intervals.
     missing: usize,
 }
@@ -91,23 +92,47 @@ impl SimCluster {
             if point.backup.is_none() && self.archive.clock_error_us > skew_us {
                 continue;
             }
-            match self.restore(&point) {
-                Ok(restored) => {
+            match self.select(&point) {
+                Ok(mut selected) => {
                     self.archive.outcomes.0 += 1;
-                    self.check_restore(&point, &restored);
+                    self.note(format!(
+                        "a restore of backup {} to {:?}",
+                        selected.backup, point.earliest
+                    ));
+                    let (journals, now) =
+                        (std::mem::take(&mut selected.journals), WallMicros(point.time_us));
+                    let restored =
+                        self.restore_backup(selected.backup, &selected.namespaces, journals, now);
+                    restored.inspect(|restored| self.check_restore(&point, &selected, restored));
                 }
                 Err(refusal) => {
                     self.archive.outcomes.1 += 1;
-                    self.note(format!("no restore to {:?}: {refusal:?}", point.earliest));
+                    self.check_refusal(&point, &refusal);
                 }
             }
         }
     }
 
-    fn restore(&self, point: &RestorePoint) -> Result<Restored, Refusal> {
+    fn check_refusal(&mut self, point: &RestorePoint, refusal: &Refusal) {
+        let what = format!("no restore to {:?}: {refusal:?}", point.earliest);
+        self.note(what.clone());
+        // By the nodes' clocks, the backup may end that much later.
+        let margin_nanos = point.latest.nanos_since(point.earliest);
+        let is_due = |StoredBackup { period: (began, ended), .. }: &StoredBackup| {
+            ended.after_nanos(margin_nanos) < point.earliest
+                && !self.may_have_gap((*began, *ended), point.latest)
+        };
+        if let Some(backup) = self.archive.backups.iter().find(|it| is_due(it)) {
+            let what =
+                format!("{what}, although no faults separate it from backup {}", backup.index);
+            self.report_restore(0, what);
+        }
+    }
+
+    fn select(&self, point: &RestorePoint) -> Result<Selected, Refusal> {
         let (backups, documents) = (&self.archive.backups, &self.archive.documents);
         if let Some(index) = point.backup {
-            let selection = select(&backups[index].interval, &[], Point::Backup)?;
+            let selection = select(&backups[index].stored.interval, &[], Point::Backup)?;
             return Ok(read(&backups[index], &[], &selection));
         }
         if documents.last().is_some_and(|last| is_ambiguous(&last.interval, point.time_us)) {
@@ -115,16 +140,17 @@ impl SimCluster {
         }
         // Any backup before the time must do, so the choice is arbitrary.
         let mut refusal = Refusal::BackupIsLater;
-        let mut candidates: Vec<&Stored> = backups.iter().collect();
+        let mut candidates: Vec<&StoredBackup> = backups.iter().collect();
         if point.time_us.is_multiple_of(2) {
             candidates.reverse();
         }
         for backup in candidates {
-            let Some(position) = backup.interval.position_in(&archive_name()) else { continue };
+            let base = &backup.stored.interval;
+            let Some(position) = base.position_in(&archive_name()) else { continue };
             let first = documents.iter().position(|it| it.interval.contains(position));
             let later = &documents[first.unwrap_or(documents.len())..];
             let intervals: Vec<_> = later.iter().map(|it| it.interval.clone()).collect();
-            let selected = select(&backup.interval, &intervals, Point::Time(point.time_us));
+            let selected = select(base, &intervals, Point::Time(point.time_us));
             match selected.and_then(|it| it.check(&it.namespaces).map(|()| it)) {
                 Ok(selection) => return Ok(read(backup, later, &selection)),
                 Err(Refusal::BackupIsLater) => {}
@@ -134,34 +160,26 @@ impl SimCluster {
         Err(refusal)
     }
 
-    fn check_restore(&mut self, point: &RestorePoint, restored: &Restored) {
-        self.note(format!("a restore of {:?} to {:?}", point.backup, point.earliest));
-        let has_generation = self.common.generations.borrow().has_namespaces(
-            point.generation,
-            point.latest,
-            &restored.namespaces,
-        );
-        if !has_generation {
-            self.report_restore(0, format!("no schema of that time has {:?}", restored.namespaces));
+    fn check_restore(&mut self, point: &RestorePoint, selected: &Selected, restored: &Restored) {
+        let namespaces =
+            Vec::from_iter(selected.namespaces.iter().map(|it| (it.id, it.name.clone())));
+        let generations = &self.common.generations;
+        if !generations.borrow().has_namespaces(point.generation, point.latest, &namespaces) {
+            self.report_restore(0, format!("no schema of that time has {namespaces:?}"));
         }
+        let lacking = selected.missing + restored.impaired.len();
         let mut found: BTreeMap<NamespaceId, Vec<(u32, Vec<Seen>)>> = BTreeMap::new();
-        for &(namespace, key, read) in &point.reads {
-            let mode = match namespace {
-                SIBLINGS => Mode::Siblings,
-                REGISTERS => Mode::Linearizable,
-                _ => Mode::Lww,
-            };
-            let records = restored.records.get(&(namespace, key_name(key)));
-            let records = records.map_or(&[][..], Vec::as_slice);
-            let values = live_values(records, mode, WallMicros(point.time_us));
-            let values = values.iter().map(|it| (it.version, it.expiry_ms, &it.value[..]));
+        let exact = point.reads.iter().filter(|it| !restored.contents.damaged.contains(&it.0));
+        for &(namespace, key, read) in exact {
+            let values = restored.contents.values.get(&(namespace, key_name(key)));
+            let values =
+                values.into_iter().flatten().map(|it| (it.version, it.expiry_ms, &it.value[..]));
             let values = self.history_log.seen(key, values);
             found.entry(namespace).or_default().push((key, values.clone()));
             let Some(read) = read else { continue };
             let replicas = self.history_log.replicas(namespace);
-            // Whatever is missing, a restore that succeeds overlaps every majority.
-            let present =
-                replicas.saturating_sub(u8::try_from(restored.missing).unwrap_or(u8::MAX));
+            // Whatever is missing or damaged, a restore that succeeds overlaps every majority.
+            let present = replicas.saturating_sub(u8::try_from(lacking).unwrap_or(u8::MAX));
             let overlapping = if self.centres == 1 { replicas - replicas / 2 } else { 0 };
             let primaries = present.max(overlapping);
             let reading = Reading { values, as_of: Timestamp::ZERO, answers: primaries, primaries };
@@ -178,7 +196,7 @@ impl SimCluster {
         // A backup has no holes: it contains all that was acknowledged before any of its writes began.
         let last_began = found.iter().filter_map(began).max().filter(|_| point.backup.is_some());
         let earliest =
-            point.earliest.0.max(last_began.filter(|_| restored.missing == 0).unwrap_or(0));
+            point.earliest.0.max(last_began.filter(|_| selected.missing == 0).unwrap_or(0));
         let mut wrong = Vec::new();
         for (namespace, keys) in found.iter().filter(|(namespace, _)| **namespace != SIBLINGS) {
             let checked = restore::check(histories[namespace], keys, &(earliest..=point.latest.0));
@@ -194,8 +212,9 @@ impl SimCluster {
     }
 }
 
-/// Merges the records of a selection, as a restore does.
-fn read(backup: &Stored, later: &[Stored], selection: &Selection<'_>) -> Restored {
+/// Sorts the journals of a selection, as a restore does.
+fn read(base: &StoredBackup, later: &[Stored], selection: &Selection<'_>) -> Selected {
+    let backup = &base.stored;
     let later = &later[..selection.later.len()];
     let mut sorter = Sorter::new(&std::env::temp_dir(), SORTER_MEMORY);
     let documents = later.iter().enumerate().map(|(index, it)| (Some(index), it));
@@ -210,24 +229,14 @@ fn read(backup: &Stored, later: &[Stored], selection: &Selection<'_>) -> Restore
             }
         }
     }
-    let mut all = backup.records.clone();
-    for run in sorter.finish().expect("room for a temporary file") {
-        let mut reader = run.read(TokenRange::FULL);
-        all.extend(std::iter::from_fn(|| reader.next_page().expect("it was written")).flatten());
-    }
-    let mut records = Records::new();
-    for record in all {
-        records.entry((record.namespace, record.key.clone())).or_default().push(record);
-    }
     let intervals = [backup].into_iter().chain(later);
     let mut missing: Vec<Vec<u32>> = intervals.map(|it| it.interval.missing_nodes()).collect();
     missing.push(selection.missing_nodes());
-    let in_both = |pair: &[Vec<u32>]| {
-        pair.concat().into_iter().collect::<std::collections::BTreeSet<_>>().len()
-    };
-    Restored {
-        records,
-        namespaces: selection.namespaces.iter().map(|it| (it.id, it.name.clone())).collect(),
+    let in_both = |pair: &[Vec<u32>]| pair.concat().into_iter().collect::<BTreeSet<_>>().len();
+    Selected {
+        backup: base.index,
+        journals: sorter.finish().expect("room for a temporary file"),
+        namespaces: selection.namespaces.clone(),
         missing: missing.windows(2).map(in_both).max().unwrap_or(0),
     }
 }

@@ -156,7 +156,15 @@ impl ClusterScenario {
             false => ClusterScenario::draw(seed),
         };
         scenario.backups = rng.between(1, 4);
-        scenario
+        scenario.with_damaged_tables(&mut rng)
+    }
+
+    /// Sometimes adds the flushes of `tables`, whose damage the nodes can find and rebuild before a backup.
+    fn with_damaged_tables(mut self, rng: &mut Rng) -> ClusterScenario {
+        if self.options.replicas > 2 && self.options.replicas_few == 0 && rng.one_in(3) {
+            (self.flushes, self.options.finalized) = (rng.between(2, 8), true);
+        }
+        self
     }
 
     /// A scenario of an archive that is restored to random times, during any kind of topology change,
@@ -178,7 +186,7 @@ impl ClusterScenario {
         ];
         let mut scenario = kinds[rng.index(kinds.len())](seed);
         scenario.restore_points = rng.between(4, 12);
-        scenario
+        scenario.with_damaged_tables(&mut rng)
     }
 
     /// A scenario of a user whose rights change while nodes are cut off and killed. All others log in too.

@@ -24,6 +24,7 @@ mod compact;
 mod garbage;
 mod groups;
 mod handover;
+pub(crate) mod holes;
 mod ingest;
 mod journal;
 mod key_ring;
@@ -184,6 +185,8 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     pub(crate) keep: Rc<RetentionRules>,
     /// Blocks with checksum errors.
     pub(crate) damaged: RefCell<Vec<Damaged>>,
+    /// Whether the manifest's list of them is outdated.
+    pub(crate) has_damage_changed: Cell<bool>,
     /// Kept for reopening the shard.
     pub(crate) compression: Option<crate::shard::recover::CompressionOf>,
     /// Options of tables above the last level.

@@ -23,6 +23,7 @@
 //! Flush and compaction write tables, both in the background class. Compaction copies the blocks of large
 //! values as they are stored (`stored.rs`).
 
+pub(crate) mod bad_sectors;
 pub mod block;
 pub(crate) mod check;
 mod codec;

@@ -90,7 +90,7 @@ pub(super) fn inspect_manifest<W: Write>(
             "partitions_seen": replayed.layout.replicas.len(),
             "splits": replayed.layout.splits,
             "ranges_lost": replayed.layout.lost.len(),
-            "blocks_voided": replayed.layout.voided.len() - replayed.layout.condemned_blocks().count(),
+            "blocks_voided": replayed.layout.voided.iter().filter(|it| it.1 >> 62 == 0).count(),
             "next_table": replayed.layout.next_table,
         }),
     )?;

@@ -10,6 +10,9 @@ pub mod causality;
 mod compat;
 pub mod context;
 pub mod crc;
+mod hole;
+#[doc(hidden)]
+pub mod internal;
 pub mod items;
 pub mod limits;
 pub mod merge;

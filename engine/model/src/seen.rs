@@ -26,6 +26,8 @@
 //!
 //! Nothing follows.
 
+pub(crate) mod spans;
+
 use std::collections::BTreeMap;
 
 use smallvec::SmallVec;

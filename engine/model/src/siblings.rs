@@ -281,6 +281,12 @@ impl<'a> KeyState<'a> {
         Ok(())
     }
 
+    /// Keeps only some siblings. A rebuild uses it for those that another replica has seen and replaced.
+    #[doc(hidden)]
+    pub fn retain_siblings(&mut self, is_kept: impl FnMut(&Sibling<'a>) -> bool) {
+        self.siblings.retain(is_kept);
+    }
+
     /// Adds the entries that the partition's seen-set implies: every write up to `base` has been
     /// seen here.
     pub fn fill(&mut self, base: &VersionVector) {

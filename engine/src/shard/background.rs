@@ -354,6 +354,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             state.pace.borrow_mut().observe_latency(state.read_times.take_p99_us());
             self.update_pressure();
             log_mark.advance(self).await;
+            if state.has_damage_changed.take() {
+                Box::pin(self.store_damage()).await;
+            }
         }
     }
 

@@ -249,7 +249,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     ) -> Result<MergedIn> {
         let (state, is_inside) = (&*self.state, ingest.scope.range.contains(record.token));
         if !is_inside || !ingest.has_logged || self.has_seen(record.token, record.dot) {
-            let merged = self.merge_in(record, wall)?;
+            let merged = self.merge_unseen(record, wall)?;
             ingest.has_logged |= is_inside;
             return Ok(merged);
         }

@@ -221,14 +221,15 @@ async fn prepare_with<D: Disk, R: Runtime>(
     spilling: Spilling,
     moment: Option<Timestamp>,
 ) -> Result<Shard<D, R>> {
-    let Startup { compression, on_damage, pool } = startup;
+    let Startup { compression, on_damage, mut pool } = startup;
     options.validate()?;
+    let has_others = options.replicated && !options.alone;
+    pool.has_replicas = has_others;
     let identity = Identity::open_or_create(&disk, dir, wanted).await?;
     let owner = Owner::of(&identity);
     let log_dir = dir.join(LOG_DIR);
     let tables = match open_tables(&disk, dir, owner, &pool).await {
         Err(error @ Error::Corrupt { .. }) => {
-            let has_others = options.replicated && !options.alone;
             let (identity, now) = (&identity, runtime.wall());
             let salvage = Salvage {
                 disk: &disk,
@@ -466,6 +467,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         dropped_at: Cell::new(Lsn::ZERO),
         keep,
         damaged: RefCell::default(),
+        has_damage_changed: Cell::new(false),
         compression,
         upper_tables,
         pace,
@@ -492,9 +494,13 @@ async fn prepare_with<D: Disk, R: Runtime>(
     state.tables.on_removed(move |table| {
         if let Some(state) = weak.upgrade() {
             state.cache.borrow_mut().remove_table(table);
+            if !state.damaged.borrow().is_empty() {
+                state.has_damage_changed.set(true);
+            }
         }
     });
     let shard = Shard { state };
+    shard.load_damage();
     shard.fit_cache();
     shard.update_pressure();
     Ok(shard)
@@ -699,13 +705,13 @@ impl<D: Disk, R: Runtime> Spill<D, R> {
             unreachable!("nothing else is a ceiling")
         };
         let replicas = self.memory.borrow().replicas().seal();
-        let written = written_ranges(self.memory.borrow().replicas());
         let edit = |layout: &Layout| {
             let has_others = self.options.replicated && !self.options.alone;
             let lost = has_others.then(|| {
                 let earlier = layout.lost.iter().filter(|lost| lost.table != LOG).copied();
-                let lose = |range| Lost { table: LOG, range, max_timestamp };
-                earlier.chain(written.into_iter().map(lose)).collect()
+                earlier
+                    .chain([Lost { table: LOG, range: TokenRange::FULL, max_timestamp }])
+                    .collect()
             });
             let mut metadata =
                 EditMetadata { logged: log.durable(), lost, ..EditMetadata::default() };
@@ -716,22 +722,6 @@ impl<D: Disk, R: Runtime> Spill<D, R> {
         log.release(last);
         Ok(ceiling_at)
     }
-}
-
-/// The token ranges of all partitions that have seen a write. For the others this shard has no
-/// replica, or an empty one that receives everything by catch-up.
-fn written_ranges(replicas: &Replicas) -> Vec<TokenRange> {
-    let mut ranges: Vec<TokenRange> = Vec::new();
-    for partition in replicas.partitions().filter(|id| !replicas.of(*id).seen.is_empty()) {
-        let range = partition.range(replicas.bits());
-        match ranges.last_mut() {
-            Some(before) if before.last.0.wrapping_add(1) == range.first.0 => {
-                before.last = range.last;
-            }
-            _ => ranges.push(range),
-        }
-    }
-    ranges
 }
 
 /// Opens the live tables; creates an empty set only if the directory contains nothing but the

@@ -15,6 +15,7 @@ use super::{Merge, Shard};
 use crate::disk::Disk;
 use crate::log::{Control, Lsn};
 use crate::model::causality::KeyState;
+use crate::model::internal::Span;
 use crate::model::{
     Dot, Kind, PartitionId, Record, RecordRef, SeenSet, Timestamp, Token, VersionVector,
     WallMicros, limits,
@@ -42,6 +43,20 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     #[inline]
     pub fn merge_in(&self, record: &RecordRef<'_>, wall: WallMicros) -> Result<MergedIn> {
         if self.has_seen(record.token, record.dot) && !self.is_unknown(record.token) {
+            return Ok(MergedIn::Duplicate);
+        }
+        self.merge_again(record, wall).map(MergedIn::Applied)
+    }
+
+    /// As [`Shard::merge_in`], but never merges a write that was seen, even in an unknown range. The record may be an old
+    /// hint, whose tombstone is the missing record.
+    ///
+    /// # Errors
+    /// As [`Shard::merge_in`].
+    #[doc(hidden)]
+    #[inline]
+    pub fn merge_unseen(&self, record: &RecordRef<'_>, wall: WallMicros) -> Result<MergedIn> {
+        if self.has_seen(record.token, record.dot) {
             return Ok(MergedIn::Duplicate);
         }
         self.merge_again(record, wall).map(MergedIn::Applied)
@@ -177,14 +192,25 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             if is_same || (current.is_none() && merged.siblings().is_empty()) {
                 return Ok(MergedIn::Duplicate);
             }
-            let noted: Vec<Dot> = merged.siblings().iter().map(|sibling| sibling.dot).collect();
-            let incarnation = self.state.incarnation_of(token);
-            let like = RecordRef { incarnation, ..*record };
-            let stored = self.stored(merged, &base, &like, current.as_ref());
-            let lsn = self.append(&stored.as_ref(), false)?;
-            self.note_own(token, noted);
-            return Ok(MergedIn::Applied(lsn));
+            return self
+                .append_state(merged, &base, record, current.as_ref())
+                .map(MergedIn::Applied);
         }
+    }
+
+    /// Stores a state in place of `current`, the readable record of the key of `like`.
+    pub(super) fn append_state(
+        &self,
+        state: KeyState<'_>,
+        base: &VersionVector,
+        like: &RecordRef<'_>,
+        current: Option<&Record>,
+    ) -> Result<Lsn> {
+        let noted: Vec<Dot> = state.siblings().iter().map(|sibling| sibling.dot).collect();
+        let like = RecordRef { incarnation: self.state.incarnation_of(like.token), ..*like };
+        let lsn = self.append(&self.stored(state, base, &like, current).as_ref(), false)?;
+        self.note_own(like.token, noted);
+        Ok(lsn)
     }
 
     /// For each origin, the dot up to which all writes of the token's partition have been merged
@@ -267,7 +293,11 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             let mut void = SeenSet::new();
             void.void_up_to(own, end, stamp);
             let was_founded = self.is_founded(partition);
+            let unseen = self.with_seen(partition, |seen| Span::lacked(seen, &void).last());
             let lsn = self.adopt_seen(partition, &void)?;
+            if let Some(span) = unseen.filter(|span| span.last == end) {
+                self.state.versions.borrow_mut().note_void(partition, span.first);
+            }
             // The replica now reports that it is complete, and an operator may replace the next
             // disk. If a crash undid this record, the partition would then have lost its majority.
             if !was_founded {

@@ -22,6 +22,7 @@ use crate::model::{
 };
 use crate::runtime::Runtime;
 use crate::sstable::PartitionRun;
+use crate::tables::Ranges;
 
 /// A floor: every write at or below the timestamp was visible as of the log record.
 type Bound = (Timestamp, Lsn);
@@ -89,6 +90,8 @@ pub(crate) struct RetentionRules {
     /// Sorted: the namespaces whose values are purged only if they have expired by `kept_after`.
     keeping_values: RefCell<Vec<NamespaceId>>,
     kept_after: Cell<WallMicros>,
+    /// The ranges with unreadable records. A replica purges nothing there.
+    pub(super) unknown: RefCell<Ranges>,
 }
 
 impl<D: Disk, R: Runtime> Shard<D, R> {
@@ -142,6 +145,7 @@ impl RetentionRules {
             expired_by,
             keeping_values,
             kept_after,
+            unknown: RefCell::default(),
         }
     }
 
@@ -274,6 +278,9 @@ impl Retention for RetentionRules {
         }
         let floors = self.floors.borrow();
         let Some(floors) = &*floors else { return true };
+        if self.unknown.borrow().contains(record.token) {
+            return false;
+        }
         let floor = floors.of(record.token);
         if record.kind != Kind::Siblings {
             let is_purgeable = record.timestamp <= floor.of(released);

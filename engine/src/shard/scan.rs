@@ -77,7 +77,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         request: &ScanRequest<'_>,
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> Result<Option<(Token, Vec<u8>)>> {
-        self.scan_by(Damage::Fail, request, request.namespace, &mut 0, visit).await
+        self.scan_by(Damage::Fail, request, request.namespace, &mut 0, &mut |_| Ok(()), visit).await
     }
 
     /// As [`Shard::scan`], but also visits the records of other namespaces that it cannot skip, so that the caller can
@@ -91,7 +91,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         request: &ScanRequest<'_>,
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> Result<Option<(Token, Vec<u8>)>> {
-        self.scan_by(Damage::Fail, request, None, &mut 0, visit).await
+        self.scan_by(Damage::Fail, request, None, &mut 0, &mut |_| Ok(()), visit).await
     }
 
     /// Makes all later tables list the blocks of each namespace, so that the scan of one skips the others.
@@ -110,7 +110,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         request: &ScanRequest<'_>,
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> Result<Option<(Token, Vec<u8>)>> {
-        self.scan_by(Damage::Skip, request, request.namespace, &mut 0, visit).await
+        self.scan_by(Damage::Skip, request, request.namespace, &mut 0, &mut |_| Ok(()), visit).await
     }
 
     /// As [`Shard::scan_readable`], for statistics: an error only ends the scan. Returns the bytes of the blocks read.
@@ -121,8 +121,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> u64 {
         let mut read_bytes = 0;
-        let _ =
-            self.scan_by(Damage::Ignore, request, request.namespace, &mut read_bytes, visit).await;
+        let (visited, skip) = (request.namespace, &mut |_: &Error| Ok(()));
+        let _ = self.scan_by(Damage::Ignore, request, visited, &mut read_bytes, skip, visit).await;
         read_bytes
     }
 
@@ -133,13 +133,15 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         self.state.scan_buffers.borrow_mut().raise_budget(bytes);
     }
 
-    /// `visited` is the only namespace whose records are passed to `visit`.
-    async fn scan_by(
+    /// `visited` is the only namespace whose records are passed to `visit`. With [`Damage::Skip`], `skip` receives the
+    /// error of each unreadable block.
+    pub(super) async fn scan_by(
         &self,
         damage: Damage,
         request: &ScanRequest<'_>,
         visited: Option<NamespaceId>,
         read_bytes: &mut u64,
+        skip: &mut dyn FnMut(&Error) -> Result<()>,
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> Result<Option<(Token, Vec<u8>)>> {
         let state = &*self.state;
@@ -193,6 +195,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                         match loaded {
                             Err(error @ Error::Corrupt { .. }) if damage == Damage::Skip => {
                                 self.note_skipped(&error);
+                                skip(&error)?;
                             }
                             Err(Error::Corrupt { .. }) if damage == Damage::Ignore => {}
                             loaded => loaded?,

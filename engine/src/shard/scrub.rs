@@ -7,13 +7,14 @@
 //! not stored: each restart begins at a different one.
 //!
 //! Invariant: no block is read twice before all were read once. A damaged block is recorded as if a
-//! read had found it, and the rest of the piece is read.
+//! read had found it, and the rest of the piece is read. One that can be read again is forgotten.
 
 use std::cell::Cell;
 
 use futures_util::future::select;
 
 use super::Shard;
+use super::holes::Holes;
 use crate::disk::Disk;
 use crate::model::{Instant, Token, TokenRange};
 use crate::runtime::Runtime;
@@ -113,6 +114,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let state = &*self.state;
         let mut looked = state.runtime.now();
         let mut credit = 0u64;
+        Holes(self).recheck(TokenRange::FULL).await;
         while !state.stop.get() {
             let bytes = self.table_bytes();
             let now = state.runtime.now();
@@ -166,6 +168,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// The last I/O error; damaged blocks are not errors.
     async fn scrub_piece(&self, range: TokenRange) -> Result<u64> {
         let state = &*self.state;
+        Holes(self).recheck(range).await;
         let set = state.tables.current();
         let (mut read, mut failure) = (0, Ok(()));
         for (live, parts) in set.slices(range) {

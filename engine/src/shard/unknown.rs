@@ -5,13 +5,15 @@
 //! Invariant: a read of a key whose record may be in such a range returns `Corrupt`, never
 //! "absent", until the range is declared complete again ([`Shard::clear_unknown`]). From then on
 //! the unreadable data is void: the manifest records it, reads skip it, and compaction drops it.
-//! Damaged blocks are known once a read finds them; a restart forgets them until they are found
-//! again. Quarantined tables are in the manifest.
+//! Damaged blocks are known once a read finds them. The manifest lists them soon afterwards, and
+//! also the quarantined tables. Compaction purges nothing in such a range.
 //!
 //! A damaged block may become readable again, but its records can be obsolete: a rebuild does not delete a value that it
 //! cannot read, and does not restore a tombstone that the other replicas have purged. So a rebuilt block is *condemned*:
 //! it is never read again. A void block that is not condemned is still read if possible, because earlier releases did
 //! not store its readable records again.
+
+use std::collections::BTreeSet;
 
 use crate::disk::Disk;
 use crate::log::Lsn;
@@ -19,7 +21,7 @@ use crate::model::{Timestamp, Token, TokenRange};
 use crate::runtime::Runtime;
 use crate::shard::recover::LOG_DIR;
 use crate::sstable::TableId;
-use crate::tables::metadata::{CONDEMNED, EditMetadata, LOG, Lost};
+use crate::tables::metadata::{CONDEMNED, DAMAGED, EditMetadata, LOG, Lost};
 use crate::tables::{Layout, Ranges, TableSet, TableSetEdit, quarantine_name};
 use crate::{Error, Result};
 
@@ -28,12 +30,12 @@ use super::Shard;
 /// A block with a checksum error.
 #[derive(Clone, Debug)]
 pub(crate) struct Damaged {
-    table: TableId,
+    pub(super) table: TableId,
     offset: u64,
     /// Tokens that it may contain.
-    tokens: TokenRange,
+    pub(super) tokens: TokenRange,
     /// Those of them that have not been cleared.
-    left: Ranges,
+    pub(super) left: Ranges,
     /// Whether a rebuild could not read it, and so has not deleted its obsolete records.
     was_skipped: bool,
 }
@@ -46,7 +48,7 @@ enum Clearance {
 }
 
 impl Damaged {
-    fn block(&self) -> (TableId, u64) {
+    pub(super) fn block(&self) -> (TableId, u64) {
         (self.table, self.offset)
     }
 }
@@ -166,9 +168,49 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             }
         }
         state.damaged.borrow_mut().retain(|damaged| !damaged.left.is_empty());
+        state.has_damage_changed.set(true);
+        self.hold_purges();
         state.compactor.try_again(&range);
         state.work.notify();
         Ok(())
+    }
+
+    /// Restores the damaged blocks that the manifest lists.
+    pub(super) fn load_damage(&self) {
+        let set = self.state.tables.current();
+        for (table, mark) in set.layout().voided.iter().filter(|it| it.1 & DAMAGED != 0) {
+            self.add_damaged(*table, mark & !DAMAGED);
+        }
+        self.hold_purges();
+    }
+
+    /// Lists the damaged blocks in the manifest, so that a restart does not hide them.
+    pub(super) async fn store_damage(&self) {
+        self.hold_purges();
+        let entries = |layout: &Layout| -> BTreeSet<(TableId, u64)> {
+            let damaged = self.state.damaged.borrow();
+            let marks = damaged.iter().filter(|it| self.is_live(it));
+            let others = layout.voided.iter().copied().filter(|it| it.1 & DAMAGED == 0);
+            others.chain(marks.map(|it| (it.table, it.offset | DAMAGED))).collect()
+        };
+        let set = self.state.tables.current();
+        if entries(set.layout()) == set.layout().voided {
+            return;
+        }
+        drop(set);
+        let edit = |layout: &Layout| {
+            let voided = Some(entries(layout).into_iter().collect());
+            let metadata = EditMetadata { voided, ..EditMetadata::default() };
+            TableSetEdit { facts: metadata, ..TableSetEdit::default() }
+        };
+        if self.state.tables.commit(Vec::new(), edit).await.is_err() {
+            self.state.has_damage_changed.set(true);
+        }
+    }
+
+    /// A tombstone in an unknown range may be the last proof that a record of another replica is obsolete.
+    fn hold_purges(&self) {
+        *self.state.keep.unknown.borrow_mut() = self.unknown_ranges().into_iter().collect();
     }
 
     /// Makes reads of an unknown range fail for all records up to `newest`, also after a restart, until the range is
@@ -199,6 +241,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         };
         state.tables.commit(Vec::new(), edit).await?;
         state.tables_max.set(state.tables_max.get().max(newest));
+        self.hold_purges();
         Ok(())
     }
 
@@ -226,15 +269,20 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
 
     /// Records a damaged block. Returns whether it is new.
     pub(super) fn note_damage(&self, error: &Error) -> bool {
-        let Some((table, offset)) = block_of(error) else { return false };
+        block_of(error).is_some_and(|(table, offset)| self.add_damaged(table, offset))
+    }
+
+    fn add_damaged(&self, table: TableId, offset: u64) -> bool {
         let set = self.state.tables.current();
         let Some(live) = set.table(table) else { return false };
         let Some(tokens) = live.tokens_at(offset) else { return false };
         let mut damaged = self.state.damaged.borrow_mut();
         let known = |known: &Damaged| known.block() == (table, offset);
-        if damaged.iter().any(known) || set.layout().is_voided(table, error) {
+        if damaged.iter().any(known) || set.layout().voided.contains(&(table, offset)) {
             return false;
         }
+        self.state.has_damage_changed.set(true);
+        self.state.keep.unknown.borrow_mut().add(tokens);
         damaged.retain(|damaged| set.table(damaged.table).is_some());
         damaged.push(Damaged {
             table,
@@ -306,7 +354,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
 }
 
 /// The table and the offset that a checksum error names.
-fn block_of(error: &Error) -> Option<(TableId, u64)> {
+pub(super) fn block_of(error: &Error) -> Option<(TableId, u64)> {
     let Error::Corrupt { path, offset, .. } = error else { return None };
     Some((TableId::from_file_name(path.file_name()?.to_str()?)?, *offset))
 }

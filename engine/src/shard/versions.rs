@@ -10,6 +10,7 @@
 //! gap.
 
 use std::collections::VecDeque;
+use std::num::NonZeroU64;
 
 use super::partition_bits::PartitionBits;
 use crate::log::{Control, Lsn};
@@ -43,11 +44,19 @@ struct Sequences {
     incarnation: u32,
     /// Whether none of the sequences up to `start` was ever used.
     is_unused: bool,
+    /// The sequences from this one up to `start` were unseen when they were declared void.
+    void_start: Option<NonZeroU64>,
 }
 
 impl Sequences {
     fn after(sequence: u64, incarnation: u32) -> Sequences {
-        Sequences { last: sequence, start: sequence, incarnation, is_unused: false }
+        Sequences {
+            last: sequence,
+            start: sequence,
+            incarnation,
+            is_unused: false,
+            void_start: None,
+        }
     }
 }
 
@@ -124,6 +133,16 @@ impl Versions {
     /// timestamp below those of all later writes.
     pub(crate) fn void_end(&self, partition: PartitionId) -> (u64, Timestamp) {
         (self.partitions.get(partition).start, self.floor)
+    }
+
+    /// Records that no sequence from `first` up to [`Versions::void_end`] has a record here.
+    pub(crate) fn note_void(&mut self, partition: PartitionId, first: u64) {
+        self.partitions.get_mut(partition).void_start = NonZeroU64::new(first);
+    }
+
+    /// That sequence, once the gap of this boot epoch has been declared void.
+    pub(crate) fn void_start(&self, partition: PartitionId) -> Option<u64> {
+        self.partitions.get(partition).void_start.map(NonZeroU64::get)
     }
 
     /// Records that nobody has any write of this origin up to [`Versions::void_end`].

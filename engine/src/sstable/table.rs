@@ -15,6 +15,7 @@ use std::rc::Rc;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 
+use super::bad_sectors;
 use super::block::Block;
 use super::file_cache::TableFile;
 use super::filter::BlockedBloom;
@@ -219,7 +220,13 @@ tracing::warn!(%path, offset, what, "ignoring the damaged namespaces section of 
     pub(super) async fn read_bulk(&self, offset: u64, len: usize) -> Result<(AlignedBuf, usize)> {
         let file = self.file.open().await?;
         let (start, at, rounded) = round_out(file.alignment(), offset, len);
-        let buf = file.read_bulk(start, rounded).await?;
+        let buf = match file.read_bulk(start, rounded).await {
+            Ok(buf) => buf,
+            Err(error) => {
+                let path = &self.identity.path;
+                Box::pin(bad_sectors::read_around(&*file, path, start, rounded, error)).await?
+            }
+        };
         check_complete(&buf, at + len, &self.identity, offset)?;
         Ok((buf, at))
     }
@@ -685,7 +692,13 @@ pub async fn read_footer<F: File>(file: &F, identity: &TableIdentity) -> Result<
         let what = "the file is truncated: its length is invalid for a table";
         return Err(corrupt(&identity.path, len, what));
     }
-    let (buf, at) = read_span(file, identity, len - sector, SECTOR).await?;
+    // A read error stays one: it may concern the whole drive, and damage here gives up the whole table.
+    let (start, at, rounded) = round_out(file.alignment(), len - sector, SECTOR);
+    let buf = match file.read_at(start, rounded).await {
+        Ok(buf) => buf,
+        Err(error) => bad_sectors::retry(file, start, rounded, error).await?,
+    };
+    check_complete(&buf, at + SECTOR, identity, len - sector)?;
     Footer::parse(&buf[at..at + SECTOR], len, identity)
 }
 
@@ -717,7 +730,7 @@ fn round_out(unit: usize, offset: u64, len: usize) -> (u64, usize, usize) {
 }
 
 /// Reads a span, extended to the device's units; returns the buffer and the position in it at which
-/// the span starts. The span is complete.
+/// the span starts. The span is complete, but sectors that the drive cannot read are zeros.
 pub(crate) async fn read_span<F: File>(
     file: &F,
     identity: &TableIdentity,
@@ -725,7 +738,13 @@ pub(crate) async fn read_span<F: File>(
     len: usize,
 ) -> Result<(AlignedBuf, usize)> {
     let (start, at, rounded) = round_out(file.alignment(), offset, len);
-    let buf = file.read_at(start, rounded).await?;
+    let buf = match file.read_at(start, rounded).await {
+        Ok(buf) => buf,
+        // Boxed, so that it does not enlarge the future of every read.
+        Err(error) => {
+            Box::pin(bad_sectors::read_around(file, &identity.path, start, rounded, error)).await?
+        }
+    };
     check_complete(&buf, at + len, identity, offset)?;
     Ok((buf, at))
 }

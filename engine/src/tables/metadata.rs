@@ -15,7 +15,8 @@
 //! | each   | replica  | partition, generation, length of the set, the set (`seen.rs`)       |
 //! | varint | splits   | in version 3 only; not 0                                            |
 //!
-//! An entry of `voided` whose offset has the top bit set marks the block as condemned instead. Earlier releases ignore it.
+//! An entry of `voided` whose offset has bit 63 set marks the block as condemned instead, and one with bit 62 as damaged.
+//! Earlier releases ignore these marks.
 
 use std::rc::Rc;
 
@@ -29,6 +30,8 @@ use crate::steps::{POINTER_BYTES, Steps};
 
 /// The bit of an offset in `voided` that marks a condemned block: one that must not be read again.
 pub(crate) const CONDEMNED: u64 = 1 << 63;
+/// The bit that marks a damaged block, whose records are still missing.
+pub(crate) const DAMAGED: u64 = 1 << 62;
 
 /// State of a shard's replica of a partition, besides the records.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +78,7 @@ pub struct EditMetadata {
     pub logged: Lsn,
     /// All lost ranges, if they changed.
     pub lost: Option<Vec<Lost>>,
-    /// All blocks (table, offset) that are unreadable but no longer needed, and the marks of condemned blocks, if they changed.
+    /// All blocks (table, offset) that are unreadable but no longer needed, and the marks of other blocks, if they changed.
     pub voided: Option<Vec<(TableId, u64)>>,
     /// Partitions that changed.
     pub replicas: Vec<(PartitionId, Replica)>,

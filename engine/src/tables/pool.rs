@@ -61,6 +61,8 @@ pub(crate) struct TablePool<F> {
     pub(super) resources: Rc<Resources<F>>,
     /// Tables that an earlier instance of the shard may still read.
     pub(super) inherited: BTreeMap<TableId, Rc<Table<F>>>,
+    /// Whether a table whose footer the drive cannot read is quarantined, because other nodes have its records.
+    pub(crate) has_replicas: bool,
 }
 
 impl<F: File> TablePool<F> {
@@ -81,6 +83,7 @@ impl<F: File> TablePool<F> {
                 indexes_namespaces: Cell::new(false),
             }),
             inherited: BTreeMap::new(),
+            has_replicas: false,
         }
     }
 

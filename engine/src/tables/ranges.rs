@@ -46,6 +46,24 @@ impl Ranges {
         self.0[start..].iter().map_while(move |own| own.intersection(&range))
     }
 
+    /// Adds the tokens of `range`.
+    pub fn add(&mut self, range: TokenRange) {
+        let start = self.0.partition_point(|own| own.last.0.saturating_add(1) < range.first.0);
+        let end = self.0.partition_point(|own| own.first.0 <= range.last.0.saturating_add(1));
+        let hull = |all: TokenRange, own: &TokenRange| TokenRange {
+            first: all.first.min(own.first),
+            last: all.last.max(own.last),
+        };
+        let joined = self.0[start..end].iter().fold(range, hull);
+        self.0.splice(start..end, [joined]);
+    }
+
+    /// Whether every token of `range` is in the set.
+    #[must_use]
+    pub fn covers(&self, range: &TokenRange) -> bool {
+        self.within(range).next() == Some(*range)
+    }
+
     /// Removes the tokens of `range`.
     pub fn subtract(&mut self, range: &TokenRange) {
         let mut left = Vec::with_capacity(self.0.len() + 1);
@@ -77,6 +95,14 @@ impl Ranges {
     }
 }
 
+impl FromIterator<TokenRange> for Ranges {
+    fn from_iter<I: IntoIterator<Item = TokenRange>>(ranges: I) -> Ranges {
+        let mut set = Ranges::default();
+        ranges.into_iter().for_each(|range| set.add(range));
+        set
+    }
+}
+
 /// Number of tokens in a range.
 #[expect(clippy::cast_precision_loss, reason = "a weight; 53 bits are plenty")]
 fn width(range: &TokenRange) -> f64 {
@@ -93,6 +119,17 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn adding_joins_ranges_that_touch(added in prop::collection::vec((0u64..64, 0u64..64), 0..6)) {
+            let added: Vec<TokenRange> = added.into_iter().map(|(a, b)| range(a, a.max(b).min(a + 9))).collect();
+            let set: Ranges = added.iter().copied().collect();
+            prop_assert!(set.0.is_sorted_by(|a, b| a.last.0 + 1 < b.first.0));
+            prop_assert!(added.iter().all(|it| set.covers(it)));
+            for token in (0..80).map(Token) {
+                prop_assert_eq!(set.contains(token), added.iter().any(|it| it.contains(token)));
+            }
+        }
+
         #[test]
         fn subtracting_leaves_exactly_the_other_tokens(
             cuts in prop::collection::vec((0u64..64, 0u64..64), 0..8), look in (0u64..64, 0u64..64),

@@ -21,7 +21,7 @@ use std::rc::Rc;
 use super::edit::{AddedTable, Level, TableSetEdit, TableSummary};
 use super::layout::Layout;
 use super::manifest::{self, Owner, Remains, manifest_name};
-use super::metadata::Lost;
+use super::metadata::{LOG, Lost};
 use super::store::{self, QUARANTINED, TABLE_DIR, quarantine_name};
 use crate::disk::{Disk, OpenMode};
 use crate::error::{Error, Result};
@@ -200,7 +200,9 @@ impl<D: Disk> Salvage<'_, D> {
         if self.has_others {
             let max_timestamp = Timestamp::new(self.now, 0);
             let lose = |&table| Lost { table, range: TokenRange::FULL, max_timestamp };
-            layout.lost.extend(missing.iter().map(lose));
+            // The seen-sets of a lost flush are gone too, as after the loss of a part of the log.
+            let amnesia = missing.iter().take(1).map(|_| &LOG);
+            layout.lost.extend(missing.iter().chain(amnesia).map(lose));
         }
         self.keep_aside(&path, &unreadable).await?;
         manifest::supersede(disk, dir, owner, id, &layout).await?;

@@ -27,6 +27,7 @@ use crate::disk::{Disk, File, OpenMode};
 use crate::error::{Error, Result};
 use crate::log::Lsn;
 use crate::model::{PartitionId, Token, TokenRange};
+use crate::sstable::bad_sectors::is_unreadable;
 use crate::sstable::format::SECTOR;
 use crate::sstable::{Table, TableFile, TableId, TableIdentity, file_salt};
 use crate::steps::Steps;
@@ -164,6 +165,10 @@ impl<D: Disk> Tables<D> {
             names.iter().filter_map(|name| TableId::from_file_name(name)).collect();
         let mut edit = TableSetEdit::default();
         let mut lost = layout.lost.clone();
+        let is_damage = |error: &Error| {
+            matches!(error, Error::Corrupt { .. })
+                || (is_unreadable(error) && pool.is_some_and(|pool| pool.has_replicas))
+        };
         let opened = {
             let opens = layout.entries().map(|entry| {
                 let id = entry.id();
@@ -187,7 +192,7 @@ impl<D: Disk> Tables<D> {
             while let Some((entry, is_there, table)) = opens.next().await {
                 match table {
                     Ok(table) => drop(opened.insert(table.id(), table)),
-                    Err(error @ Error::Corrupt { .. }) if is_there => {
+                    Err(error) if is_there && is_damage(&error) => {
                         tracing::error!(%error, "cannot open a table; quarantining it");
                         edit.removed.push(entry.id());
                         let max_timestamp = entry.summary.max_timestamp;
@@ -307,6 +312,7 @@ impl<D: Disk> Tables<D> {
         });
         let tables = set.tables().map(|live| Rc::clone(live.table())).chain(removed);
         TablePool {
+            has_replicas: false,
             resources: Rc::clone(self.resources()),
             inherited: tables.map(|table| (table.id(), table)).collect(),
         }

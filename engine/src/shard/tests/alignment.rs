@@ -153,7 +153,7 @@ fn overwritten_manifest_is_rebuilt_exactly_or_refused() {
         for padded in recent.chain([1..edits / 2, 1..edits - 1]) {
             let Some(mut world) = overwritten(&original, padded.clone()) else { continue };
             let what = format!("seed {seed}, padded edits {padded:?} of {edits}");
-            let mut model = model.clone();
+            let (mut model, refused_before) = (model.clone(), refused);
             let shard = match try_open(&world, OnDamage::Refuse) {
                 Ok(shard) => {
                     exact += 1;
@@ -178,7 +178,8 @@ fn overwritten_manifest_is_rebuilt_exactly_or_refused() {
             drop(shard);
             let shard = world.crash(seed);
             check(&world, &shard, &model, &what);
-            assert_eq!(shard.unknown_ranges(), [], "{what}");
+            // After an accepted loss, a range that a step had consumed and freed counts as damaged.
+            assert!(refused > refused_before || shard.unknown_ranges().is_empty(), "{what}");
         }
     }
     assert!(exact > 10 && refused > 0, "{exact} exact, {refused} refused");

@@ -24,14 +24,20 @@ fn try_get(world: &World, shard: &TestShard, key: &str) -> Result<Option<Record>
 fn read_error_names_file_and_offset_and_is_never_absent() {
     let world = World::new();
     let (shard, _) = flushed(&world, 100);
-    world.disk.inject(Rule::nth(Op::Read, 1, Fault::Eio).on(".sst").forever());
-    for i in 0..100 {
-        let error = try_get(&world, &shard, &format!("key{i}")).expect_err("the disk fails");
-        assert!(matches!(error, Error::Io { .. }), "{error}");
+    world.disk.inject(Rule::nth(Op::Read, 1, Fault::NoDescriptor).on(".sst").forever());
+    for i in 0..200 {
+        if i == 100 {
+            world.disk.clear_faults();
+            world.disk.inject(Rule::nth(Op::Read, 1, Fault::Eio).on(".sst").forever());
+        }
+        let error =
+            try_get(&world, &shard, &format!("key{}", i % 100)).expect_err("the disk fails");
+        assert_eq!(matches!(error, Error::Io { .. }), i < 100, "{error}");
         let text = error.to_string();
         assert!(text.contains(".sst") && text.contains("offset"), "{text}");
     }
-    assert_eq!(shard.stats().counters.failed_reads, 100);
+    let counters = shard.stats().counters;
+    assert_eq!((counters.failed_reads, counters.corrupt_reads), (100, 100));
     // Records in memory need no disk, and a temporary fault has no lasting effect.
     world.put(&shard, "key1", b"new");
     assert_eq!(world.get(&shard, "key1").as_deref(), Some(&b"new"[..]));

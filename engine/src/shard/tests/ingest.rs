@@ -168,7 +168,12 @@ fn ingestion_that_meets_a_disk_error_leaves_no_files() {
             world.options.compaction.table_size = 64 << 10;
             let shard = open(&world);
             let records = records(&world, PARTITION, 24, 8192);
-            let fault = if op == Op::Write { Fault::NoSpace } else { Fault::Eio };
+            // A read that fails with EIO is repeated.
+            let fault = match op {
+                Op::Write => Fault::NoSpace,
+                Op::Read => Fault::NoDescriptor,
+                _ => Fault::Eio,
+            };
             world.disk.inject(Rule::nth(op, nth, fault).on(path));
             if fetch(&world, &shard, &records).is_ok() {
                 assert!(nth > 1, "{op:?}");

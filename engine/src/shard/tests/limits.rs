@@ -317,10 +317,11 @@ fn unreadable_page_is_never_reported_as_absent() {
     let (world, _) = with_large_indexes(3_000);
     let shard = open(&world, memory(0));
     sleep(&world, 10_000);
-    world.disk.inject(Rule::nth(Op::Read, 1, Fault::Eio).on(".sst"));
+    world.disk.inject(Rule::nth(Op::Read, 1, Fault::NoDescriptor).on(".sst"));
     assert!(matches!(world.run(read(&shard, 7)), Err(Error::Io { .. })));
-    assert!(shard.unknown_ranges().is_empty());
+    world.disk.inject(Rule::nth(Op::Read, 1, Fault::Eio).on(".sst"));
     assert_eq!(world.run(read(&shard, 7)).unwrap(), Some(value(7)));
+    assert!(shard.unknown_ranges().is_empty());
 
     // Neither the index nor the blocks of one table are left.
     let table = Rc::clone(&shard.state.tables.current().last()[0]);

@@ -152,6 +152,37 @@ fn compaction_pauses_at_a_damaged_block_until_it_is_refilled() {
     assert!(!tables(&world).contains(&table));
 }
 
+#[test]
+fn bad_sector_is_damage_of_its_blocks_only() {
+    let world = roomy();
+    let (shard, records, table) = flushed(&world);
+    world.disk.break_sector(&table, 9000);
+    scan_as_rebuild(&world, &shard);
+    let found = shard.unknown_ranges();
+    let lost = missing(&world, &shard);
+    assert!(!lost.is_empty() && lost.len() < 200, "{lost:?}");
+    assert_eq!(shard.unknown_ranges(), found, "a large read and a point read agree");
+    refill(&world, &shard, &records);
+    clear(&world, &shard);
+    settle(&world);
+    assert!(missing(&world, &shard).is_empty() && !tables(&world).contains(&table));
+}
+
+#[test]
+fn damaged_block_is_known_after_a_crash_until_it_can_be_read_again() {
+    let mut world = roomy();
+    let (shard, _, table) = with_damaged_block(&world);
+    let found = shard.unknown_ranges();
+    settle(&world);
+    let shard = world.crash(1);
+    assert_eq!(shard.unknown_ranges(), found);
+    settle(&world);
+    heal(&world, &table);
+    shard.scrub_all();
+    settle(&world);
+    assert_eq!(world.crash(2).unknown_ranges(), []);
+}
+
 /// A shard with one damaged block, the keys in that block, and the path of its table.
 fn with_damaged_block(world: &World) -> (TestShard, Vec<usize>, PathBuf) {
     let (shard, _, table) = flushed(world);

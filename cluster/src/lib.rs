@@ -35,6 +35,7 @@ mod partition_map;
 mod partition_set;
 pub mod partitioning;
 pub mod rebalance;
+mod rebuild;
 pub mod repair;
 pub mod ring;
 pub mod scale;

@@ -25,6 +25,7 @@ mod gossip;
 pub mod heartbeats;
 mod keys;
 pub mod peek;
+pub(crate) mod rebuild;
 mod record;
 mod register;
 mod result;
@@ -424,6 +425,8 @@ mod kind {
     pub(super) const KEY_ACCEPTS: u8 = 45;
     pub(super) const HEARTBEATS: u8 = 46;
     pub(super) const SYNC_FAILED: u8 = 48;
+    pub(super) const REBUILD_READ: u8 = 56;
+    pub(super) const REBUILD_PAGE: u8 = 57;
     // `envelope.rs` uses 47, and the links of the server use 127 for schema deltas.
 }
 

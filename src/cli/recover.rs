@@ -3,12 +3,15 @@
 //! Invariant: the nodes that are removed are those of the plan that was shown. Running the command again after an
 //! interruption continues it.
 
+use std::cell::RefCell;
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use annulus_backup::nodes::name_nodes;
 use annulus_node::commands::recovery::{NamespaceLoss, Recover, RecoveryPlan};
 use annulus_node::commands::{AdminRequest, ClusterStatus};
+use annulus_node::health::Fault;
+use annulus_node::internal::{LOSSES_LEVEL, LossCause};
 
 use crate::cli::arguments::{RecoverArguments, Server};
 use crate::cli::output::{Output, confirm, finish, print_error, print_to_stderr};
@@ -42,11 +45,31 @@ pub(super) fn run(arguments: RecoverArguments) -> Outcome {
         }
         send(&server, plan.confirmation())?;
     }
+    // Before format version 6, a rebuild may wait for `finalize`.
+    let is_rebuilding = |status: &ClusterStatus| {
+        let is_damaged = |node| {
+            let faults = status.details.get(node).map(|it| it.faults).unwrap_or_default();
+            faults.contains(Fault::Damaged) && faults.stores_data()
+        };
+        status.reply.level >= LOSSES_LEVEL && plan.incomplete.iter().any(is_damaged)
+    };
+    let further_loss = RefCell::new(None);
     let is_done = |status: &ClusterStatus| {
-        status.nodes.iter().all(|it| !plan.lost.contains(&it.id))
-            && status.incomplete_nodes().is_empty()
+        let mut further = status.pending_losses().filter(|it| it.cause != LossCause::LostDrives);
+        further_loss.replace(further.find(|it| !plan.losses.contains(it)).map(ToString::to_string));
+        further_loss.borrow().is_some()
+            || (status.nodes.iter().all(|it| !plan.lost.contains(&it.id))
+                && status.incomplete_nodes().is_empty()
+                && !status.has_lost_majority()
+                && !is_rebuilding(status))
     };
     wait_until(&server, is_done).map_err(Failure::after_change)?;
+    if let Some(loss) = further_loss.take() {
+        let message = format!(
+            "the rebuild has found a further loss: {loss}; repeat the command to accept it"
+        );
+        return Err(Failure::negative(message));
+    }
     let advice = match plan.lost.is_empty() {
         true => "",
         false => {
@@ -101,8 +124,10 @@ fn describe(plan: &RecoveryPlan) -> String {
             name_nodes(nodes)
         ),
     };
+    let losses: String = plan.losses.iter().map(|it| format!("WARNING: {it}.\n")).collect();
     format!(
         "This {action}continues with the data of {survivors}.\n\
+         {losses}\
          {incomplete}\
          What may be lost:\n\
          {namespaces}  \

@@ -267,7 +267,9 @@ fn damaged_replica_counts_as_lost_when_another_one_is_replaced() {
         if is_known {
             replace(&mut cluster);
         }
-        assert!(!cluster.shard(1, 0).unknown_ranges().is_empty(), "{is_known}");
+        // The rebuild waits for a member that is down, and records a loss beside one that was removed.
+        assert_eq!(cluster.shard(1, 0).unknown_ranges().is_empty(), !is_known);
+        assert_eq!(cluster.awaits_operator(1, 0), !is_known);
         cluster.accept_loss();
         cluster.drive(30 * SECOND);
         assert_eq!(cluster.member_numbers().contains(&0), is_known);

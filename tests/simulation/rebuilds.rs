@@ -8,7 +8,7 @@ use annulus_engine::sim::{Fault, Op, Rule};
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_tests::calls::{PlannedCall, Verb};
 use annulus_tests::cluster::{
-    ClusterOptions, DriveEvent, LWW, REGISTERS, RedisOptions, SIBLINGS, SimCluster,
+    ClusterOptions, DriveEvent, FEW, LWW, REGISTERS, RedisOptions, SIBLINGS, SimCluster,
 };
 use annulus_tests::resp::Reply;
 
@@ -60,6 +60,25 @@ fn is_damaged(cluster: &SimCluster, node: u32) -> bool {
 fn destroy_tables(cluster: &mut SimCluster, node: u32) {
     cluster.kill(node);
     tables(cluster, node).iter().for_each(|path| cluster.disk(node, 0).truncate(path, 10));
+}
+
+/// Reads every key through node 2.
+fn failed_gets(cluster: &mut SimCluster, namespace: NamespaceId) -> usize {
+    let before = events(cluster, namespace).len();
+    let get = |key| PlannedCall { key, verb: Verb::Get, ..put(namespace) };
+    cluster.begin_calls(2, (0..KEYS).map(get).collect());
+    wait(cluster, "the reads end", SimCluster::are_clients_idle);
+    events(cluster, namespace)[before..].iter().filter(|it| it.reading().is_none()).count()
+}
+
+fn pending_losses(cluster: &SimCluster) -> usize {
+    cluster.schemas()[0].losses().iter().filter(|it| !it.is_accepted).count()
+}
+
+fn accept_loss(cluster: &mut SimCluster) {
+    cluster.accept_loss();
+    wait(cluster, "the loss is accepted", |it| pending_losses(it) == 0);
+    cluster.drive(SECOND);
 }
 
 fn violations(cluster: &mut SimCluster) -> Vec<String> {
@@ -276,10 +295,12 @@ fn rebuild_ends_if_the_coordinator_has_lost_the_only_other_copy() {
 fn damage_and_a_lost_drive_revert_no_linearizable_key_until_the_loss_is_accepted() {
     for (origin, restarts) in [(0, false), (1, false), (0, true), (1, true)] {
         let (mut cluster, options) = lose_both_copies(REGISTERS, origin, restarts);
-        assert!(!is_rebuilt(&cluster), "origin {origin}, restarts {restarts}");
+        assert!(is_rebuilt(&cluster), "origin {origin}, restarts {restarts}");
         assert!(cluster.awaits_operator(0, 0));
-        cluster.accept_loss();
-        wait(&mut cluster, "the block is rebuilt", is_rebuilt);
+        assert!(failed_gets(&mut cluster, REGISTERS) > 0);
+        assert_eq!(failed_gets(&mut cluster, LWW), 0);
+        accept_loss(&mut cluster);
+        assert_eq!(failed_gets(&mut cluster, REGISTERS), 0);
         check(&mut cluster, options);
     }
 }
@@ -329,11 +350,12 @@ fn damage_and_a_lost_drive_need_no_operator_if_the_third_replica_is_complete() {
 #[test]
 fn accepted_loss_does_not_cover_a_later_one() {
     let (mut cluster, options) = lose_both_copies(REGISTERS, 0, false);
-    cluster.accept_loss();
+    accept_loss(&mut cluster);
     cluster.drive(30 * SECOND);
     assert!(!is_damaged(&cluster, 0));
     lose_both_copies_in(&mut cluster, REGISTERS, 0, false);
-    assert!(is_damaged(&cluster, 0) && cluster.awaits_operator(0, 0));
+    assert!(cluster.awaits_operator(0, 0));
+    accept_loss(&mut cluster);
     check(&mut cluster, options);
 }
 
@@ -453,9 +475,68 @@ fn same_linearizable_keys_are_rebuilt_on_two_replicas_and_revert_only_if_accepte
         (0..2).for_each(|node| destroy_tables(&mut cluster, node));
         (0..3).for_each(|node| cluster.start(node));
         cluster.drive(30 * SECOND);
-        assert!(has_third_copy || is_damaged(&cluster, 0) && is_damaged(&cluster, 1));
-        assert!((0..2).all(|it| !is_damaged(&cluster, it) || cluster.awaits_operator(it, 0)));
+        assert!(!is_damaged(&cluster, 0) && !is_damaged(&cluster, 1));
+        assert_eq!(pending_losses(&cluster), usize::from(!has_third_copy));
+        // A restart does not forget the loss.
+        for node in 0..3 {
+            cluster.kill(node);
+            cluster.start(node);
+            cluster.drive(5 * SECOND);
+        }
+        assert_eq!(
+            failed_gets(&mut cluster, REGISTERS),
+            if has_third_copy { 0 } else { KEYS as usize }
+        );
+        accept_loss(&mut cluster);
         check(&mut cluster, options);
+    }
+}
+
+#[test]
+fn rebuild_that_needs_a_damaged_source_waits_for_finalize() {
+    let options = ClusterOptions {
+        has_cache: false,
+        has_separate_drives: true,
+        finalized: false,
+        older_format: 5,
+        ..options(1, 3, LWW)
+    };
+    let mut cluster = start(&options);
+    cluster.kill(2);
+    cluster.drive(SECOND);
+    write(&mut cluster, 0, 0..KEYS, put(LWW));
+    flush(&mut cluster);
+    (0..2).for_each(|node| destroy_tables(&mut cluster, node));
+    (0..3).for_each(|node| cluster.start(node));
+    cluster.drive(30 * SECOND);
+    assert!(is_damaged(&cluster, 0) && is_damaged(&cluster, 1));
+    cluster.finalize();
+    wait(&mut cluster, "the damage ends", |it| !is_damaged(it, 0) && !is_damaged(it, 1));
+    assert_eq!(pending_losses(&cluster), 1);
+    check(&mut cluster, options);
+}
+
+#[test]
+fn sole_replica_keeps_its_hole_across_a_restart_until_the_loss_is_accepted() {
+    for (nodes, namespace) in [(1, LWW), (3, FEW)] {
+        let options = ClusterOptions {
+            has_cache: false,
+            replicas_few: (nodes > 1).into(),
+            ..options(1, nodes, namespace)
+        };
+        let mut cluster = start(&options);
+        write(&mut cluster, 0, 0..KEYS, put(namespace));
+        flush_and_damage(&mut cluster, 0);
+        cluster.discover_damage(0);
+        wait(&mut cluster, "the loss is recorded", |it| pending_losses(it) == 1);
+        cluster.kill(0);
+        cluster.start(0);
+        wait(&mut cluster, "the node runs", |it| it.is_up(0));
+        assert!(is_damaged(&cluster, 0));
+        cluster.drive(20 * SECOND);
+        assert!(is_damaged(&cluster, 0));
+        accept_loss(&mut cluster);
+        wait(&mut cluster, "the damage ends", |it| !is_damaged(it, 0) && pending_losses(it) == 0);
     }
 }
 
@@ -611,7 +692,7 @@ fn local_write_reaches_the_data_centre_of_its_client_if_a_damaged_replica_forwar
         let partition = database.placement_group().range().first.partition(0);
 
         let (near, far) = (cluster.connect_redis(damaged), cluster.connect_redis(entry));
-        cluster.call_redis(far, &[vec!["SET", "older", "1"]]);
+        cluster.call_redis(far, &[vec!["SET", "counter", "0"]]);
         flush(&mut cluster);
         block_rebuilds(&mut cluster, 4, damaged);
         cluster.call_redis(far, &[vec!["SET", "counter", "1"]]);

@@ -149,7 +149,7 @@ fn last_replica_is_rebuilt_before_the_others_are_dropped() {
         }
     }
     // The rebuild is slow, because its helpers cannot read their tables at first.
-    let unreadable = Rule::nth(Op::Read, 1, Fault::Eio).on(".sst").forever();
+    let unreadable = Rule::nth(Op::Read, 1, Fault::NoDescriptor).on(".sst").forever();
     (0..2).for_each(|node| cluster.inject_disk_fault(node, 0, unreadable.clone()));
     cluster.start(2);
     let settings = Settings { n: Some(1), ..Settings::default() };

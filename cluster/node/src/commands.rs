@@ -22,6 +22,7 @@ mod items;
 mod journal;
 mod load;
 pub(crate) mod loss;
+pub(crate) mod loss_report;
 mod namespace_change;
 mod namespaces;
 mod permissions;

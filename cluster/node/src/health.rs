@@ -30,6 +30,7 @@ pub use crate::health::disk_speed::DiskSpeed;
 pub use crate::health::faults::{Fault, Faults, Outage};
 use crate::health::quorums::{Blocker, Outcome, Quorums};
 pub use crate::health::traffic::Traffic;
+use crate::metadata::namespaces::losses::LossCause;
 use crate::metadata::namespaces::{Namespace, Schema};
 
 /// Most nodes or namespaces that a sentence lists.
@@ -149,7 +150,15 @@ pub fn assess(topology: &Topology, schema: &Schema, nodes: &[NodeCondition]) -> 
     let namespaces: Vec<NamespaceHealth> = found.into_iter().map(|(it, _)| it).collect();
     reasons.extend(missing_replicas_reason(&namespaces));
     reasons.extend(metadata_shortage.iter().map(ToString::to_string));
+    // Lost drives are reported until their replacements have caught up.
+    if schema.pending_losses().any(|it| it.cause != LossCause::LostDrives) {
+        reasons.push(
+            "damage may have lost acknowledged writes, and that loss has not been accepted"
+                .to_owned(),
+        );
+    }
     let lacks_quorum = metadata_shortage.is_some()
+        || schema.reverting_loss().is_some()
         || namespaces.first().is_some_and(|it| it.state == HealthState::Unavailable);
     let state = match (lacks_quorum, reasons.is_empty()) {
         (true, _) => HealthState::Unavailable,

@@ -448,7 +448,7 @@ impl Replication {
         // The topology right after a split moves no partition.
         let known_since = (before.generation() + 1 == now).then_some(before.generation());
         self.restart_tracking(cx, known_since);
-        self.rebuild.forget();
+        self.rebuild.forget(cx);
         self.repair.rebuild_trees(cx);
     }
 
@@ -525,6 +525,7 @@ impl Replication {
             heartbeats.turn(cx, &mut self.replica.tracking, &mut self.gossip);
         }
         self.anti_entropy.renewal.turn(cx, &mut self.registers);
+        self.rebuild.record_losses(cx, &mut self.registers);
         self.sequences.turn(cx, &self.replica.tracking);
         self.settings.turn(cx);
         let has_requests = !self.operations.is_empty() || !self.keys.is_idle();

@@ -199,6 +199,11 @@ pub(crate) const WITHHELD_NANOS: u64 = 3 * HEARTBEAT_NANOS;
 pub(crate) const BUSY_PAUSE_NANOS: u64 = 5_000_000;
 /// Interval of checks for damage.
 pub(crate) const DAMAGE_CHECK_NANOS: u64 = 1_000_000_000;
+/// The longest pause between two passes over holes that cannot be rebuilt yet.
+pub(crate) const REBUILD_PAUSE_NANOS_MAX: u64 = 8_000_000_000;
+/// How long a node that may have lost hints shows that to the rebuilds of others, once all members are connected. By then,
+/// catch-up has found the damage that keeps a replica from passing such a write on.
+pub(crate) const HINT_AMNESIA_NANOS: u64 = 10_000_000_000;
 /// How often the trees are resized to the number of keys.
 pub(crate) const TREE_SIZES_NANOS: u64 = 600_000_000_000;
 

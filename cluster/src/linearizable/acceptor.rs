@@ -11,8 +11,10 @@
 //! for its proposer, which needs no ASK for its next writes. Those writes do not extend that limit: a
 //! proposer that is refused because of it knows which ballot will succeed.
 
+use std::collections::BTreeSet;
+
 use annulus_engine::model::partition_table::PartitionTable;
-use annulus_engine::model::{PartitionId, Timestamp, Token};
+use annulus_engine::model::{PartitionId, Timestamp, Token, TokenRange};
 
 use super::latest::Latest;
 use crate::member::NodeId;
@@ -61,6 +63,8 @@ pub struct Promises {
     /// The greatest promised floor of any partition. Most ballots are above it, and need no look at `floors`.
     floor_max: Timestamp,
     held: Latest<Promise>,
+    /// The range that is being rebuilt, and the tokens in it that were granted since it was fenced.
+    watch: Option<(TokenRange, BTreeSet<Token>)>,
 }
 
 impl Promises {
@@ -73,6 +77,7 @@ impl Promises {
             floors: PartitionTable::default(),
             floor_max: floor,
             held: Latest::new(PROMISES_MAX),
+            watch: None,
         }
     }
 
@@ -143,6 +148,9 @@ impl Promises {
         match self.held.get_mut(token) {
             Some(promise) if promise.ballot == ballot && promise.from == ballot => {
                 promise.is_granted = true;
+                if self.watch.is_some() {
+                    self.note_watched(token);
+                }
                 true
             }
             _ => false,
@@ -194,6 +202,49 @@ impl Promises {
     /// Voids all promises: no ACCEPT for them is taken any more, and what is below them stays refused.
     pub fn bar(&mut self) {
         self.held.values_mut().for_each(|promise| promise.is_granted = false);
+    }
+
+    /// Refuses the ballots up to `floor` in a range of one partition, even those that were promised.
+    #[doc(hidden)]
+    pub fn fence(&mut self, range: TokenRange, floor: Timestamp) {
+        self.raise(range.first.partition(self.partition_bits), floor);
+        for promise in self.held.values_in(range) {
+            promise.from = promise.from.max(Timestamp(floor.0.saturating_add(1)));
+        }
+    }
+
+    /// Fences every ballot that this replica has promised in the range, and returns the greatest. Once all replicas
+    /// have fenced it, a record that relies on those promises is either on one of their disks, or will never exist.
+    #[doc(hidden)]
+    pub fn begin_watch(&mut self, range: TokenRange) -> Timestamp {
+        let floor = self.floor_of(range.first);
+        let floor = self.held.values_in(range).map(|it| it.ballot).fold(floor, Timestamp::max);
+        self.fence(range, floor);
+        self.watch = Some((range, BTreeSet::new()));
+        floor
+    }
+
+    /// Whether no ballot of the key was granted since [`Promises::begin_watch`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_unpromised(&self, token: Token) -> bool {
+        self.watch
+            .as_ref()
+            .is_some_and(|(range, granted)| range.contains(token) && !granted.contains(&token))
+    }
+
+    /// From now on, any key counts as promised.
+    #[doc(hidden)]
+    pub fn end_watch(&mut self) {
+        self.watch = None;
+    }
+
+    #[cold]
+    fn note_watched(&mut self, token: Token) {
+        if let Some((_, granted)) = self.watch.as_mut().filter(|it| it.0.contains(token)) {
+            granted.insert(token);
+        }
+        self.watch.take_if(|it| it.1.len() > PROMISES_MAX);
     }
 
     /// Number of promises that are kept individually.
@@ -349,5 +400,22 @@ mod tests {
         promises.bar();
         assert!(!promises.accepts(T, Timestamp(30), P) && !promises.may_merge(T, Timestamp(30), P));
         assert_eq!(promises.prepare(T, Timestamp(30), P), Err(Timestamp(50)));
+    }
+
+    #[test]
+    fn fence_voids_the_promises_of_its_range_and_the_watch_notices_later_ones() {
+        let (mut promises, range) =
+            (Promises::new(0, Timestamp(10)), TokenRange { first: T, last: T });
+        let (outside, late) = (Token(T.0 + 1), Timestamp(30));
+        for token in [T, outside] {
+            promises.prepare(token, Timestamp(20), P).unwrap();
+            assert!(promises.grant(token, Timestamp(20)));
+        }
+        assert_eq!(promises.begin_watch(range), Timestamp(20));
+        assert!(!promises.accepts(T, Timestamp(20), P) && !promises.grant(T, Timestamp(20)));
+        assert!(promises.accepts(outside, Timestamp(20), P) && !promises.is_unpromised(outside));
+        promises.prepare(T, late, Q).unwrap();
+        assert!(promises.is_unpromised(T), "the proposer was sent nothing");
+        assert!(promises.grant(T, late) && !promises.is_unpromised(T));
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::hash_map::Entry;
 
 use ahash::AHashMap;
-use annulus_engine::model::Token;
+use annulus_engine::model::{Token, TokenRange};
 
 /// The position of no node.
 const NONE: u32 = u32::MAX;
@@ -98,6 +98,14 @@ impl<T> Latest<T> {
     /// All values, including those of removed entries.
     pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.nodes.iter_mut().map(|node| &mut node.value)
+    }
+
+    /// The same for the tokens of a range.
+    pub(super) fn values_in(&mut self, range: TokenRange) -> impl Iterator<Item = &mut T> {
+        self.nodes
+            .iter_mut()
+            .filter(move |node| range.contains(node.token))
+            .map(|node| &mut node.value)
     }
 
     pub(super) fn len(&self) -> usize {

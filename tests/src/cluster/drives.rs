@@ -9,6 +9,7 @@ use std::rc::Rc;
 use annulus_engine::model::{Instant, WallMicros};
 use annulus_engine::sim::{Fault, Op, Rule, SimDisk};
 use annulus_node::health::Fault::{Damaged, Incomplete, MajorityLost, ReplicasLost};
+use annulus_node::internal::LossCause;
 use annulus_node::internal::{Lineage, Provenance, ShardDirectory, Stage};
 
 use super::host::Host;
@@ -295,6 +296,12 @@ impl SimCluster {
             {
                 monitor.replacement.accept_loss();
             }
+        }
+        let newest = self.common.generations.borrow().newest().expect("they began with one");
+        if newest.losses().iter().any(|it| !it.is_accepted && it.cause != LossCause::LostDrives) {
+            let (operator, now) = (self.add_operator(), self.now());
+            let arguments = r#"{"confirmed":true,"force":true}"#.to_owned();
+            self.operators[operator].send_command("members.recover", arguments, now);
         }
     }
 }

@@ -102,12 +102,19 @@ impl SimCluster {
 
     /// Raises the format version. A separate operator requests that, so it can coincide with any other change.
     pub fn finalize(&mut self) {
+        let (index, now) = (self.add_operator(), self.now());
+        let (name, arguments) = (Command::Finalize.name(), Command::Finalize.arguments());
+        self.operators[index].send_command(name, arguments, now);
+    }
+
+    /// Adds an operator that only sends the commands that it is given. Returns its index.
+    pub(super) fn add_operator(&mut self) -> usize {
         let (index, now) = (u32::try_from(self.operators.len()).expect("a few"), self.now());
         let mut operator =
             Operator::membership_operator(index, self.node_count(), self.rng.next_u64(), now);
         operator.credential.clone_from(&self.credential);
-        operator.send_command(Command::Finalize.name(), Command::Finalize.arguments(), now);
         self.operators.push(operator);
+        self.operators.len() - 1
     }
 
     /// Whether a node has the newest format version.

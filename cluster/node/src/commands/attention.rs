@@ -50,7 +50,8 @@ fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
         Fault::DiskSlow => "check its disk and what else uses it: iostat -x 1, smartctl -a",
         Fault::Incomplete => "keep all other nodes running until it has caught up",
         Fault::Damaged => {
-            "wait for the rebuild from other replicas, or restore a backup if there are none"
+            "wait for the rebuild from other replicas, or restore a backup if there are none. The rebuild can require \
+             that all nodes are up, and that `annulus finalize` has completed an upgrade"
         }
         Fault::MajorityLost => {
             "their linearizable keys are unavailable, because they could revert. Start any stopped node that still \
@@ -250,7 +251,9 @@ impl ClusterStatus {
             let what = format!("cluster conflict: node {id} {}", Membership::CONFLICT);
             Some(Attention::new(what, Membership::CONFLICT_REMEDY))
         });
+        let losses = self.pending_losses().map(|it| Attention::new(it.to_string(), it.remedy()));
         conflicts
+            .chain(losses)
             .chain(
                 self.reply.attention_with(&self.details, others, |node| self.remedy_for_down(node)),
             )

@@ -27,6 +27,7 @@ use crate::metadata::compression::Compression;
 use crate::metadata::member_commands::{
     Join, Joined, MemberArgs, MemberLocations, Raise, Readdress, Rebalanced, WeightArgs,
 };
+use crate::metadata::namespaces::losses::Loss;
 use crate::metadata::namespaces::{Refusal, Schema, TopologyChange};
 use crate::metadata::secret::ClusterSecret;
 use crate::metadata::upgrade;
@@ -92,6 +93,8 @@ pub(crate) enum MetadataChange {
     Recover(RecoveryPlan),
     /// Invalidate the cursors of the feeds that still have these IDs.
     RenewFeeds(Vec<u64>),
+    /// Record that acknowledged writes may be lost.
+    RecordLoss(Loss),
     /// Supersede another schema with the same epoch, whose topology has this generation.
     Supersede { epoch: u64, generation: u32 },
 }
@@ -177,6 +180,10 @@ impl MetadataChange {
             }
             MetadataChange::RenewFeeds(ids) => {
                 crate::metadata::namespaces::renew_feeds_with_ids(&mut changed, ids);
+                Ok(with_reply(json!({}), changed))
+            }
+            MetadataChange::RecordLoss(loss) => {
+                changed.record_loss(loss);
                 Ok(with_reply(json!({}), changed))
             }
             MetadataChange::Namespace(change, now) => {

@@ -8,15 +8,17 @@ use std::collections::BTreeSet;
 
 use annulus_cluster::rebalance::{ClusterMap, MemberState};
 use annulus_cluster::{NodeId, Topology, member::majority};
-use annulus_engine::model::PartitionId;
+use annulus_engine::model::{PartitionId, Timestamp, WallMicros};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::commands::change::SchemaChange;
 pub use crate::commands::loss::MAY_REVERT;
+use crate::commands::loss_report::LossReport;
 use crate::commands::{ClusterStatus, NodeRow, NodeState, NsOutcome, loss};
 use crate::health::Fault;
 use crate::metadata::member_commands::Join;
+use crate::metadata::namespaces::losses::{Loss, LossCause};
 use crate::metadata::namespaces::{
     Mode, Namespace, Refusal, Schema, TopologySettings, renew_feeds, renew_feeds_after_removal,
 };
@@ -64,6 +66,13 @@ pub struct RecoveryPlan {
     /// Whether the recovery relies on such survivors, or lets linearizable keys revert although a majority is up.
     #[serde(default)]
     pub requires_force: bool,
+    /// The recorded losses that the recovery accepts.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub losses: Vec<LossReport>,
+    /// The loss that the removal of the nodes causes.
+    #[serde(skip)]
+    removal: Option<Loss>,
 }
 
 /// What a namespace may lose in a recovery, counted in partitions.
@@ -94,6 +103,10 @@ pub struct Membership {
     /// Members and former members that were removed by force since the cluster has format version 4.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub forced_removals: Vec<u32>,
+    /// The recorded losses.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub losses: Vec<LossReport>,
     /// The settings for moves and metadata nodes; absent if nothing is set.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "TopologySettings::is_default")]
@@ -133,6 +146,7 @@ impl Membership {
             metadata_nodes: voters.iter().map(|set| set.iter().map(|it| it.0).collect()).collect(),
             replaced: replaced.map(|member| member.info.id.0).collect(),
             forced_removals: schema.forced_removals().iter().map(|node| node.0).collect(),
+            losses: LossReport::all(schema),
             settings: schema.topology_settings().clone(),
             next_node_id: schema.map().map_or(0, |map| map.next_id),
             replicas_max: schema.copies_max(),
@@ -185,6 +199,10 @@ pub(crate) enum RecoveryError {
          the others"
     )]
     HasMajority,
+    #[error(
+        "cannot accept the loss while node {0} is down: start that node, or replace it as `annulus status` shows"
+    )]
+    DownBesideLoss(u32),
     #[error(
         "cannot recover without --force: more may be lost than the latest writes. Start the nodes that still have \
          their disks; if there are none, repeat the command with --force"
@@ -260,6 +278,12 @@ impl ClusterStatus {
     pub fn has_lost_majority(&self) -> bool {
         let mut faults = self.details.values().map(|details| details.faults);
         faults.any(|it| it.contains(Fault::MajorityLost) || it.contains(Fault::ReplicasLost))
+    }
+
+    /// The recorded losses that no operator has accepted.
+    #[doc(hidden)]
+    pub fn pending_losses(&self) -> impl Iterator<Item = &LossReport> {
+        self.membership().into_iter().flat_map(|it| &it.losses).filter(|it| !it.is_accepted)
     }
 
     /// The nodes that are down and not being removed yet.
@@ -377,8 +401,12 @@ impl Recover {
             true => Method::Force,
             false => Method::Register,
         };
-        let is_applied =
-            method == Method::Register && lost.is_empty() && !status.has_lost_majority();
+        let losses: Vec<LossReport> =
+            membership.losses.iter().filter(|it| !it.is_accepted).cloned().collect();
+        // A loss alone is no reason to remove a node that is down.
+        let awaits_acceptance =
+            status.has_lost_majority() || (!losses.is_empty() && lost.is_empty());
+        let is_applied = method == Method::Register && lost.is_empty() && !awaits_acceptance;
         if is_applied && self.nodes.is_empty() && membership.replaced.is_empty() {
             let incomplete = status.incomplete_nodes().first().copied();
             return Err(incomplete.map_or(RecoveryError::NothingLost, RecoveryError::CatchingUp));
@@ -387,13 +415,17 @@ impl Recover {
         let mut incomplete = status.incomplete_nodes();
         let damaged = status.details.iter().filter(|(_, it)| it.faults.contains(Fault::Damaged));
         incomplete.extend(damaged.map(|(id, _)| *id));
-        let may_revert = status.has_lost_majority()
+        let may_revert = awaits_acceptance
             || loss::check_removal(schema, topology, &lost, &status.nodes_with_lost_data())
                 .is_err();
         if has_majority && !is_applied && !may_revert {
-            return Err(RecoveryError::HasMajority);
+            let is_awaited = lost.first().filter(|_| !losses.is_empty());
+            return Err(is_awaited
+                .map_or(RecoveryError::HasMajority, |it| RecoveryError::DownBesideLoss(*it)));
         }
-        let requires_force = !is_applied && (has_majority || !incomplete.is_empty());
+        let has_damage_loss = losses.iter().any(|it| it.cause != LossCause::LostDrives);
+        let requires_force =
+            !is_applied && (has_majority || has_damage_loss || !incomplete.is_empty());
         if requires_force && self.confirmed && !self.force {
             return Err(RecoveryError::NotForced);
         }
@@ -408,12 +440,17 @@ impl Recover {
         };
         let plan = RecoveryPlan {
             survivors: survivors().map(|it| it.id.0).collect(),
-            namespaces: schema.iter().map(|it| NamespaceLoss::of(it, topology, lacks)).collect(),
+            namespaces: schema
+                .iter()
+                .map(|it| NamespaceLoss::of(schema, it, topology, lacks))
+                .collect(),
             lost: lost.into_iter().collect(),
             lost_data_centres: lost_data_centres.into_iter().collect(),
             is_applied,
             incomplete: incomplete.into_iter().collect(),
             requires_force,
+            losses,
+            removal: None,
         };
         Ok((plan, method))
     }
@@ -421,6 +458,7 @@ impl Recover {
 
 impl NamespaceLoss {
     fn of(
+        schema: &Schema,
         namespace: &Namespace,
         topology: &Topology,
         lacks: impl Fn(NodeId, PartitionId) -> bool,
@@ -441,7 +479,10 @@ impl NamespaceLoss {
             };
             loss.partitions += 1;
             loss.partitions_lost += u32::from(gone == replicas.len());
-            loss.partitions_at_risk += u32::from((acknowledging..replicas.len()).contains(&gone));
+            let is_recorded =
+                schema.pending_losses().any(|it| it.ranges.overlaps(&partition.range(bits)));
+            loss.partitions_at_risk +=
+                u32::from(gone < replicas.len() && (gone >= acknowledging || is_recorded));
         }
         loss
     }
@@ -452,6 +493,29 @@ impl RecoveryPlan {
     #[must_use]
     pub fn confirmation(&self) -> Recover {
         Recover { nodes: self.lost.clone(), confirmed: true, force: self.requires_force }
+    }
+
+    /// Makes the plan record a loss if its removals may lose acknowledged writes.
+    pub(crate) fn note_removal(&mut self, schema: &Schema, now: WallMicros) {
+        let affected =
+            self.namespaces.iter().filter(|it| it.partitions_lost + it.partitions_at_risk > 0);
+        let groups =
+            affected.filter_map(|it| Some(schema.by_name(&it.name)?.id.placement_group().range()));
+        self.removal = (!self.lost.is_empty()).then(|| Loss {
+            cause: LossCause::LostDrives,
+            ranges: groups.collect(),
+            newest: Timestamp::new(now, 0),
+            nodes: self.lost.iter().copied().map(NodeId).collect(),
+            found_at: now,
+            epoch: schema.epoch(),
+            is_accepted: true,
+        });
+    }
+
+    fn accept_losses(&self, schema: &mut Schema) {
+        schema.accept_losses();
+        self.removal.iter().for_each(|loss| schema.record_loss(loss));
+        renew_feeds(schema, 0);
     }
 
     /// The topology of `schema` after `change` was applied to it with the lost nodes that it still has.
@@ -476,8 +540,9 @@ impl RecoveryPlan {
             (self.changed_map(schema, ClusterMap::remove_lost)?, schema.clone());
         let is_changed = schema.map() != Some(&map);
         changed.set_map(map);
-        renew_feeds(&mut changed, 0);
-        let is_changed = is_changed || schema.feeds().next().is_some();
+        self.accept_losses(&mut changed);
+        let is_changed =
+            is_changed || schema.feeds().next().is_some() || schema.losses() != changed.losses();
         Ok(NsOutcome { changed: is_changed.then_some(changed), reply: json!(self) })
     }
 
@@ -485,7 +550,7 @@ impl RecoveryPlan {
     pub(crate) fn force(&self, cluster: u128, schema: &Schema) -> Result<Schema, Refusal> {
         let map = self.changed_map(schema, |map, lost| map.recover(cluster, lost))?;
         let mut recovered = schema.clone().superseding(map);
-        renew_feeds(&mut recovered, 0);
+        self.accept_losses(&mut recovered);
         Ok(recovered)
     }
 }

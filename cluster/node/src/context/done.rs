@@ -145,15 +145,9 @@ pub(crate) enum Done {
         id: u64,
         merged: annulus_engine::Result<u64>,
     },
-    /// A page of a rebuild was merged.
+    /// A task of a rebuild has ended, and has left its result with its attempt.
     Rebuilt {
         id: u64,
-        page: annulus_engine::Result<MergedPage>,
-    },
-    /// A rebuilt range was marked as complete.
-    RebuildCleared {
-        id: u64,
-        cleared: annulus_engine::Result<()>,
     },
     /// A page of a catch-up was merged, and all of it is visible.
     SyncMerged {

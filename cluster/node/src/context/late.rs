@@ -2,7 +2,7 @@
 //!
 //! Invariant: a late record is merged only where an ACCEPT would be, above every promise of its key;
 //! otherwise the key is repaired, which merges what is known to be chosen. A replica that has not caught up
-//! since it lost its disk has promised nothing, and merges all. So does a rebuild if no majority can repair the key.
+//! since it lost its disk has promised nothing, and merges all. So does a rebuild behind its fence.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -13,7 +13,9 @@ use annulus_cluster::linearizable::{Promises, value};
 use annulus_engine::Result;
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
-use annulus_engine::model::{NamespaceId, PartitionId, RecordRef, Timestamp, Token, WallMicros};
+use annulus_engine::model::{
+    NamespaceId, PartitionId, RecordRef, Timestamp, Token, TokenRange, WallMicros,
+};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
 
@@ -83,6 +85,27 @@ impl LateRecords {
     /// Refuses ballots of the partition up to this floor from now on.
     pub(crate) fn raise(&self, partition: PartitionId, floor: Timestamp) {
         self.promises.borrow_mut().raise(partition, floor);
+    }
+
+    /// See [`Promises::fence`].
+    pub(crate) fn fence(&self, range: TokenRange, floor: Timestamp) {
+        if floor > Timestamp::ZERO {
+            self.promises.borrow_mut().fence(range, floor);
+        }
+    }
+
+    /// See [`Promises::begin_watch`].
+    pub(crate) fn begin_watch(&self, range: TokenRange) -> Timestamp {
+        self.promises.borrow_mut().begin_watch(range)
+    }
+
+    /// See [`Promises::is_unpromised`].
+    pub(crate) fn is_unpromised(&self, token: Token) -> bool {
+        self.promises.borrow().is_unpromised(token)
+    }
+
+    pub(crate) fn end_watch(&self) {
+        self.promises.borrow_mut().end_watch();
     }
 
     /// Merges a record of a linearizable namespace if no promise forbids it; otherwise schedules a repair of

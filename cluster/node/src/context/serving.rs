@@ -73,8 +73,6 @@ pub(crate) struct ServingState {
     pub(crate) pauses: Rc<PauseDetector>,
     /// Since when `replication/replica/completion.rs` keeps replicas incomplete that have caught up.
     pub(crate) withheld_since: Cell<Option<Instant>>,
-    /// A damaged range with linearizable keys contained writes that only a force-removed node has too.
-    pub(crate) lacks_rebuild_source: bool,
     /// The partitions of those replicas.
     pub(crate) withheld: crate::context::withheld::Withheld,
     /// Whether this shard replaces a lost one, and no other replica of some partition is intact.

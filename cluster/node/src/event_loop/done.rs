@@ -208,11 +208,7 @@ impl Done {
             Done::RepairMerged { from, id, merged } => {
                 replication.repair.merged(cx, from, id, merged)
             }
-            Done::Rebuilt { id, page } => replication.rebuild.merged(cx, id, page),
-            Done::RebuildCleared { id, cleared } => {
-                replication.rebuild.cleared(cx, id, cleared);
-                replication.rebuild.turn(cx, &replication.replica.tracking);
-            }
+            Done::Rebuilt { id } => replication.rebuild.task_done(cx, id),
         }
     }
 }

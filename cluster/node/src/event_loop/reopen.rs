@@ -161,7 +161,7 @@ impl<D: Disk, R: Runtime> Reopener<D, R> {
         shard.set_dropped_namespace_ranges(cx.network.truncations.dropped_ranges(&cx.schema));
         cx.store = shard;
         replication.replicate_anew(cx);
-        replication.rebuild.forget();
+        replication.rebuild.forget(cx);
         replication.repair.rebuild_trees(cx);
         self.stage = Stage::Well;
         self.since = Some(cx.now);

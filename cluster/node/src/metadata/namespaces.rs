@@ -13,6 +13,7 @@ mod file;
 mod ids;
 mod items;
 mod level;
+pub(crate) mod losses;
 mod quota;
 mod removals;
 mod settings;
@@ -111,6 +112,8 @@ pub struct Schema {
     /// The members that were removed by force, the latest last: `removals.rs`.
     forced_removals: Vec<NodeId>,
     topology_settings: TopologySettings,
+    /// Where acknowledged writes may have been lost: `losses.rs`.
+    losses: Vec<losses::Loss>,
     /// In a cluster that a single node founded: the random number that it drew, from which the cluster's
     /// identity is derived if there is no key. Otherwise 0.
     origin: u64,
@@ -149,6 +152,7 @@ impl Schema {
             map,
             forced_removals: Vec::new(),
             topology_settings: TopologySettings::default(),
+            losses: Vec::new(),
             origin,
             users,
             secrets,

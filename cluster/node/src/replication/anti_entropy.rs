@@ -7,6 +7,7 @@
 mod gaps;
 pub(crate) mod handover;
 pub(crate) mod heartbeats;
+mod losses;
 pub(crate) mod missed_writes;
 mod renewal;
 pub(crate) mod streaming;
@@ -19,6 +20,7 @@ use annulus_engine::runtime::Runtime;
 use crate::context::links::Lane;
 use crate::context::view::View;
 use crate::context::{Context, Network};
+use crate::lifecycle::SafetyRule;
 use crate::metrics::ReplicationLag;
 use crate::replication::anti_entropy::gaps::GapSearch;
 use crate::replication::anti_entropy::renewal::FeedRenewal;
@@ -124,7 +126,10 @@ impl AntiEntropy {
             *next_exchange = cx.now.after_nanos(ROUND_NANOS);
         }
         for floor in floors {
-            if let Some(floor) = rebuild.hold(floor) {
+            // A hint that is older than a purged tombstone could be the only readable record of its key in a rebuild.
+            if replica.tracking.fallbacks(floor.partition).next().is_none()
+                || !cx.services.obeys(SafetyRule::DistrustHints)
+            {
                 cx.set_floor(floor);
             }
         }

@@ -4,6 +4,7 @@
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::internal::{RebuildPage, RebuildPrefix};
 use annulus_cluster::message::batch::BatchMessage;
 use annulus_cluster::message::heartbeats::Heartbeats;
 use annulus_cluster::message::{KeyResult, PeerMessage, envelope, sync_failed};
@@ -17,7 +18,7 @@ use crate::context::links::Lane;
 use crate::context::peers::PeerEvent;
 use crate::context::view::View;
 use crate::replication::Replication;
-use crate::replication::anti_entropy::streaming::catch_up;
+use crate::replication::anti_entropy::streaming::{catch_up, rebuild};
 use crate::replication::ids::{PageId, WriteId};
 use crate::replication::membership::settings::end_fork;
 use crate::replication::membership::settings::follow_address;
@@ -85,9 +86,18 @@ impl Replication {
             let all = all.map_err(malformed).ok()?;
             self.heartbeats.as_ref()?.receive(cx, from.node, all);
             return None;
-        } else if let Some((id, damaged_until)) = sync_failed::decode(bytes) {
-            self.rebuild.page_failed(cx, PeerRequest { from, id }, damaged_until);
+        } else if let Some((id, _)) = sync_failed::decode(bytes) {
+            self.rebuild.page_failed(cx, PeerRequest { from, id });
             self.catch_up.page_failed(cx, &mut self.replica.tracking, PeerRequest { from, id });
+            return None;
+        } else if let Some(prefixed) = RebuildPrefix::decode(bytes) {
+            let (prefix, bytes) = prefixed.map_err(malformed).ok()?;
+            self.rebuild_message(
+                cx,
+                Sender { from, boot_epoch, splits, basis, may_wait },
+                prefix,
+                bytes,
+            );
             return None;
         } else {
             single = PeerMessage::decode(bytes).map_err(malformed).ok()?;
@@ -192,6 +202,38 @@ impl Replication {
         None
     }
 
+    /// A `Sync` or `SyncPage` of a rebuild. Neither waits, and their senders repeat what is not served.
+    #[cold]
+    fn rebuild_message<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        sender @ Sender { from, boot_epoch, .. }: Sender,
+        prefix: RebuildPrefix,
+        bytes: &[u8],
+    ) {
+        let message = match PeerMessage::decode(bytes) {
+            Ok(message) => message,
+            Err(error) => return refuse_malformed(cx, from, error),
+        };
+        match (self.admit_peer(cx, sender, Incoming::One(&message)), prefix, &message) {
+            (PeerVerdict::Serve, RebuildPrefix::Read(read), _) => {
+                rebuild::serve::serve(cx, from, read, &message)
+            }
+            (PeerVerdict::Serve, RebuildPrefix::Page(page), &PeerMessage::SyncPage { id, .. }) => {
+                self.rebuild.take_page(
+                    cx,
+                    PeerRequest { from, id },
+                    boot_epoch,
+                    page,
+                    &message,
+                    bytes,
+                );
+            }
+            (PeerVerdict::Refuse, ..) => cx.correct(from),
+            _ => {}
+        }
+    }
+
     /// A background message.
     fn exchange<D: Disk, R: Runtime>(
         &mut self,
@@ -227,8 +269,9 @@ impl Replication {
             PeerMessage::Sync { .. } => catch_up::serve(cx, &self.replica.tracking, from, message),
             PeerMessage::SyncPage { id, .. } => match PageId::decode(*id) {
                 PageId::Repair(id) => self.repair.take_page(cx, from, id, message, raw),
-                PageId::Session(id) if self.rebuild.awaits(id) => {
-                    self.rebuild.take_page(cx, PeerRequest { from, id }, message, raw);
+                PageId::Session(id) if self.rebuild.awaits(PeerRequest { from, id }) => {
+                    let (reply, intact) = (PeerRequest { from, id }, RebuildPage::default());
+                    self.rebuild.take_page(cx, reply, boot_epoch, intact, message, raw);
                 }
                 PageId::Session(id) => {
                     let (tracking, reply) = (&mut self.replica.tracking, PeerRequest { from, id });
@@ -277,7 +320,7 @@ impl Replication {
             self.end_requests_to(cx, node);
             self.repair.peer_down(cx, node);
             self.catch_up.helper_lost(cx, &mut self.replica.tracking, node);
-            self.rebuild.helper_lost(cx, node);
+            self.rebuild.source_lost(cx, node);
         }
     }
 

@@ -140,7 +140,7 @@ impl Replica {
                 None
             }
             false => {
-                let merged = cx.store.merge_in(record, cx.wall);
+                let merged = cx.store.merge_unseen(record, cx.wall);
                 Some(merged.map_err(|error| refused(failure_of(&error, "").status))?)
             }
         };

@@ -9,7 +9,7 @@ use annulus_cluster::rebalance::MemberState;
 use annulus_engine::model::WallMicros;
 use annulus_net::wire::codec::{Reader, Write};
 
-use crate::metadata::namespaces::{Mode, Refusal, Schema};
+use crate::metadata::namespaces::{Mode, Namespace, Refusal, Schema};
 use crate::metadata::upgrade::{FEED_LEVEL, LINEARIZABLE_FEED_LEVEL};
 
 /// Shortest retention, in milliseconds. The cursor of a healthy cluster is up to a few seconds old.
@@ -115,7 +115,12 @@ pub(crate) fn renew_feeds_after_removal(schema: &mut Schema, before: &Schema) {
     if lost == dead(before) {
         return;
     }
-    for namespace in schema.namespaces.iter().filter(|it| 2 * lost.len() > usize::from(it.n)) {
+    renew_feeds_in(schema, |it| 2 * lost.len() > usize::from(it.n));
+}
+
+/// The same for some namespaces.
+pub(super) fn renew_feeds_in(schema: &mut Schema, is_affected: impl Fn(&Namespace) -> bool) {
+    for namespace in schema.namespaces.iter().filter(|it| is_affected(it)) {
         if let Some(feed) = schema.feeds.get_mut(&namespace.name) {
             feed.renew(schema.epoch, 0);
         }

@@ -8,7 +8,7 @@
 //! | offset | size | field      | meaning                                                   |
 //! |--------|------|------------|-----------------------------------------------------------|
 //! | 0      | 8    | magic      | `ANLSNMSP`                                                |
-//! | 8      | 4    | format     | the lowest of 2 to 10 that has all features in use        |
+//! | 8      | 4    | format     | the lowest of 2 to 11 that has all features in use        |
 //! | 12     | 4    | body_len   | bytes after the header                                    |
 //! | 16     | 8    | generation | number of changes so far                                  |
 //! | 24     | 4    | next_id    | all ids below it are used; a multiple of 8                |
@@ -30,7 +30,7 @@
 //! end 4, current id of its namespace 4 (`ids.rs`). Each quota, by ascending id: current id 4, requests per
 //! second 8, bytes per second 8, stored bytes 8. From format 8, the number of change feeds 2, and for each by
 //! ascending id: current id 4, the feed (`feed.rs`). Each forced removal: node id 4. From format 10, the settings
-//! of `topology.rs`. The topology: `cluster/src/map/file.rs`.
+//! of `topology.rs`. From format 11, the losses (`losses.rs`). The topology: `cluster/src/map/file.rs`.
 //! The users: `users.rs`. The secrets, the newest first. Then zeros up to the device's alignment.
 
 use std::collections::BTreeMap;
@@ -48,6 +48,7 @@ use crate::durable::{read_from, replace_on};
 use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::feed::{FEED_SIZE_MAX, Feed};
 use crate::metadata::namespaces::ids::{ID_RANGES_MAX, IdRange, IdRanges};
+use crate::metadata::namespaces::losses::{self, LOSSES_SIZE_MAX};
 use crate::metadata::namespaces::removals::FORCED_REMOVALS_MAX;
 use crate::metadata::namespaces::settings::check;
 use crate::metadata::namespaces::topology::{TOPOLOGY_SETTINGS_SIZE_MAX, TopologySettings};
@@ -74,6 +75,8 @@ const FORMAT_WITH_FEEDS: u32 = 8;
 const FORMAT_WITH_REMOVALS: u32 = 9;
 /// Only this one has settings for changes of the topology.
 const FORMAT_WITH_TOPOLOGY_SETTINGS: u32 = 10;
+/// Only this one has losses.
+const FORMAT_WITH_LOSSES: u32 = 11;
 const QUOTA_SIZE: usize = 28;
 const HEADER_SIZE: usize = 64;
 const ID_RANGE_SIZE: usize = 12;
@@ -88,6 +91,7 @@ const BODY_SIZE_MAX: usize = NAMESPACES_MAX
     * (ENTRY_SIZE_MAX + QUOTA_SIZE + 4 + FEED_SIZE_MAX + ID_RANGES_MAX * ID_RANGE_SIZE)
     + FORCED_REMOVALS_MAX * 4
     + TOPOLOGY_SETTINGS_SIZE_MAX
+    + LOSSES_SIZE_MAX
     + MAP_SIZE_MAX
     + USERS_MAX * USER_SIZE_MAX
     + SECRETS_SIZE_MAX;
@@ -134,7 +138,7 @@ impl Schema {
         }
         debug_assert_eq!(self.quotas().count(), self.quotas.len(), "a quota has a namespace");
         let quota_count = u16::try_from(self.quotas.len()).expect("at most one per namespace");
-        let has_topology_settings = !self.topology_settings.is_default();
+        let has_topology_settings = !self.topology_settings.is_default() || !self.losses.is_empty();
         if !self.feeds.is_empty() || !self.forced_removals.is_empty() || has_topology_settings {
             let count = u16::try_from(self.feeds.len()).expect("at most one per namespace");
             body.extend_from_slice(&count.to_le_bytes());
@@ -148,6 +152,9 @@ impl Schema {
         body.extend(self.forced_removals.iter().flat_map(|node| node.0.to_le_bytes()));
         if has_topology_settings {
             self.topology_settings.encode(&mut body);
+        }
+        if !self.losses.is_empty() {
+            losses::encode(&self.losses, &mut body);
         }
         let namespaces_len = body.len();
         if let Some(map) = &self.map {
@@ -164,6 +171,7 @@ impl Schema {
         let is_plain = self.users.is_empty() && self.secrets.is_empty();
         let has_hardware = self.map.as_ref().is_some_and(|map| map.placement_version() > 1);
         let format = match (self.id_ranges.0.is_empty(), is_plain) {
+            _ if !self.losses.is_empty() => FORMAT_WITH_LOSSES,
             _ if has_topology_settings => FORMAT_WITH_TOPOLOGY_SETTINGS,
             _ if forced_count > 0 => FORMAT_WITH_REMOVALS,
             _ if !self.feeds.is_empty() => FORMAT_WITH_FEEDS,
@@ -218,11 +226,11 @@ impl Schema {
         if checksum::salted_parts(SALT, 0, &header[..60], body) != u32_at(60) {
             return Err(corrupt(60, "the checksum does not match"));
         }
-        if !(FORMAT..=FORMAT_WITH_TOPOLOGY_SETTINGS).contains(&format) {
+        if !(FORMAT..=FORMAT_WITH_LOSSES).contains(&format) {
             return Err(Error::Mismatch {
                 path: path.to_path_buf(),
                 what: format!(
-                    "format {format}, this version reads {FORMAT} to {FORMAT_WITH_TOPOLOGY_SETTINGS}"
+                    "format {format}, this version reads {FORMAT} to {FORMAT_WITH_LOSSES}"
                 ),
                 remedy: "start the version that wrote it, or a newer one",
             });
@@ -305,6 +313,11 @@ impl Schema {
                 .ok_or_else(|| corrupt(8, "the settings of the topology are invalid"))?,
             false => TopologySettings::default(),
         };
+        let losses = match format >= FORMAT_WITH_LOSSES {
+            true => losses::decode(&mut reader)
+                .ok_or_else(|| corrupt(8, "the list of losses is invalid"))?,
+            false => Vec::new(),
+        };
         let schema = Schema {
             epoch,
             level,
@@ -317,6 +330,7 @@ impl Schema {
             map,
             forced_removals,
             topology_settings,
+            losses,
             origin,
             users,
             secrets,

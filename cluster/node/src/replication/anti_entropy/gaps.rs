@@ -107,20 +107,14 @@ impl GapSearch {
                     || (tracking.has_lost(topology.own(), partition, &view)
                         && succession::has_lost_majority(cx, tracking, partition))
                 {
-                    renewal.note_loss(
-                        &cx.schema,
-                        partition.placement_group(topology.partition_bits()),
-                    );
+                    renewal.note_loss(cx, tracking, partition);
                     pass.has_withheld |=
                         completion::withhold_beside_removed(cx, tracking, partition);
                 }
             }
         }
         let partitions = (pass.left..end).map(|position| tracking.partition_at(position));
-        if cx.store.lost_after().is_some()
-            && !is_unconfirmed
-            && renewal.pending(&cx.schema).is_empty()
-        {
+        if cx.store.lost_after().is_some() && !is_unconfirmed && !renewal.is_pending(&cx.schema) {
             let gaps = partitions.clone().filter(|partition| cx.store.has_gap(*partition));
             closed = tracking.closed_among(gaps.clone(), &view);
             // A directory that replaces a lost one is complete when it has what the other replicas

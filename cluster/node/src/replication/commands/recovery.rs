@@ -108,10 +108,11 @@ pub(crate) fn apply<D: Disk, R: Runtime>(
     forwards: &mut Forwards,
     origin: Origin,
     deadline: Instant,
-    plan: RecoveryPlan,
+    mut plan: RecoveryPlan,
     method: Method,
 ) {
     tracing::warn!(lost = ?plan.lost, incomplete = ?plan.incomplete, ?method, "recovering from the loss of a majority");
+    plan.note_removal(&cx.schema, cx.wall);
     let mut requests = Vec::new();
     for node in plan.incomplete.iter().copied().map(NodeId) {
         match node == cx.network.topology.own() {

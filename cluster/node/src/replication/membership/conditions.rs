@@ -12,8 +12,9 @@ use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
-use crate::health::{Fault, Faults, NodeCondition, Reach, Traffic};
+use crate::health::{Fault, Faults, NodeCondition, Reach, Traffic, is_replaced};
 use crate::metadata::member_commands::Planned;
+use crate::metadata::namespaces::losses::Loss;
 use crate::replication::membership::consensus::Registers;
 use crate::replication::membership::gossip::{Gossip, faults_in};
 use crate::replication::replica::completion;
@@ -74,7 +75,15 @@ pub(crate) fn faults_of_shard<D: Disk, R: Runtime>(
     let (store, topology) = (&cx.store, &cx.network.topology);
     let is_incomplete = store.lost_after().is_some()
         && store.gaps().into_iter().any(|it| topology.is_replica(it) && !store.is_founded(it));
-    let has_lost_majority = cx.watched.serving.lacks_rebuild_source
+    // The nodes that had the writes report the loss, or all nodes once those have left.
+    let is_concerned = |loss: &Loss| {
+        loss.nodes.contains(&topology.own())
+            || loss
+                .nodes
+                .iter()
+                .all(|it| topology.node(*it).is_none() || is_replaced(&cx.schema, *it))
+    };
+    let has_lost_majority = cx.schema.reverting_loss().is_some_and(is_concerned)
         || (is_incomplete && completion::awaits_operator(cx));
     Faults::default()
         .with(Fault::DiskFailed, store.is_poisoned())

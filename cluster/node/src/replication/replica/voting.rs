@@ -3,7 +3,7 @@
 //! Invariant: a vote comes from a complete replica of the current topology, and a crash cannot take it back.
 
 use annulus_engine::disk::Disk;
-use annulus_engine::model::Token;
+use annulus_engine::model::{Token, TokenRange};
 use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
@@ -15,7 +15,7 @@ pub(crate) enum NoVote {
     NotReplica,
     /// The request is of an outdated topology.
     Fenced,
-    /// It has not caught up since it lost its disk.
+    /// It has not caught up since it lost its disk, or the key could revert through a loss that nobody has accepted.
     Incomplete,
 }
 
@@ -31,7 +31,9 @@ pub(crate) fn check<D: Disk, R: Runtime>(
         Err(NoVote::NotReplica)
     } else if cx.is_fenced(epoch, token) {
         Err(NoVote::Fenced)
-    } else if !cx.store.is_founded(partition) {
+    } else if !cx.store.is_founded(partition)
+        || cx.schema.may_revert(TokenRange { first: token, last: token })
+    {
         Err(NoVote::Incomplete)
     } else {
         Ok(())

@@ -63,7 +63,7 @@ use crate::context::done::Done;
 use crate::context::feed::{ChangesPage, Poll, PollStep};
 use crate::context::memory::reserve;
 use crate::context::mesh::overloaded;
-use crate::context::reply::{client_message, failure_of};
+use crate::context::reply::client_message;
 use crate::context::serving::RequestKind;
 use crate::context::timing::Label;
 use crate::context::view::View;
@@ -597,7 +597,8 @@ pub(crate) fn continue_poll<D: Disk, R: Runtime>(
                 return forward(replication, cx, poll, node);
             }
             let message = client_message(&error);
-            return clients.answer(cx, poll.origin, &Answer::Failure(failure_of(&error, &message)));
+            let failure = cx.own_read_failure(poll.request.first_token(), &error, &message);
+            return clients.answer(cx, poll.origin, &Answer::Failure(failure));
         }
     };
     match settle::advance(replication, cx, &poll, &mut page) {

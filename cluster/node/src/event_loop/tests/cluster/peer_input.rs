@@ -1,5 +1,6 @@
 //! A replica validates the messages of its peers, and keeps its limits while it serves them.
 
+use annulus_cluster::internal::RebuildPrefix;
 use annulus_cluster::message::{ReadResult, RecordPage, Want};
 use annulus_engine::Error;
 use annulus_engine::model::seen::SeenSet;
@@ -43,9 +44,11 @@ pub(super) fn intercept(
     let found = (0..10_000).find_map(|_| {
         cluster.turn();
         let inbox = &mut cluster.nodes[node.0 as usize - 1].inbox;
-        let at = inbox
-            .iter()
-            .position(|(_, bytes)| PeerMessage::decode(bytes).is_ok_and(|it| is_wanted(&it)))?;
+        let at = inbox.iter().position(|(_, bytes)| {
+            let message =
+                RebuildPrefix::decode(bytes).and_then(Result::ok).map_or(&bytes[..], |it| it.1);
+            PeerMessage::decode(message).is_ok_and(|it| is_wanted(&it))
+        })?;
         Some(inbox.remove(at))
     });
     found.expect("the message is sent")

@@ -24,6 +24,8 @@ use annulus_cluster::anti_entropy::{PeerShard, Tracking};
 use annulus_cluster::message::{PeerMessage, RecordPage, sync_failed};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
+use annulus_engine::internal::Holes;
+use annulus_engine::model::internal::Hole;
 use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{NamespaceId, PartitionId, RecordRef, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
@@ -40,17 +42,17 @@ use crate::replication::anti_entropy::streaming::session::{
 };
 use crate::replication::anti_entropy::streaming::throttle::Throttle;
 use crate::replication::replica::basis::has_merged;
-use crate::replication::replica::{outgoing, with_header};
+use crate::replication::replica::{is_damaged, outgoing, with_header};
 
 /// The format version from which on a helper reports a page that it cannot read.
-pub(super) const SYNC_FAILED_LEVEL: u16 = 5;
+const SYNC_FAILED_LEVEL: u16 = 5;
 /// Target size of a page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
 /// Limits of the page size that a receiver may request.
-const PAGE_BYTES_RANGE: std::ops::RangeInclusive<u32> = (4 << 10)..=(4 << 20);
+pub(super) const PAGE_BYTES_RANGE: std::ops::RangeInclusive<u32> = (4 << 10)..=(4 << 20);
 /// A page ends after records of this many times its size were scanned, even if the receiver has them all.
 /// Otherwise the scan of a large partition would outlast the receiver's timeout, and begin again.
-const SCANNED_PAGES_MAX: usize = 32;
+pub(super) const SCANNED_PAGES_MAX: usize = 32;
 
 /// A session and its progress.
 #[derive(Debug)]
@@ -226,7 +228,9 @@ impl CatchUp {
         if fetch.session.merged(page.merged, page.next) {
             return fetch.request_or_hold(cx, &mut self.throttle);
         }
-        if fetch.is_spoiled {
+        // A rebuild that has begun does not expect the ingested writes in its hole.
+        let range = partition.range(cx.map.partition_bits());
+        if fetch.is_spoiled || (fetch.has_ingested && is_damaged(&cx.store, range)) {
             return self.end(cx, tracking, id, false);
         }
         let seen = fetch.adopted.take().expect("the first page has set it");
@@ -318,7 +322,8 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
     if !range.contains(first) {
         return cx.count_peer_refusal(from);
     }
-    // A rebuild wants all records, but only of some tokens, so the page before a damaged range is useful.
+    // Before format version 6, a rebuild uses this request. It wants all records,
+    // but only of some tokens, so the page before a damaged range is useful.
     let rest =
         TokenRange { first: first_token_after(first, after).min(range.last), last: range.last };
     let damage = (needy.is_empty() && cx.schema.level() >= SYNC_FAILED_LEVEL)
@@ -415,10 +420,15 @@ async fn merge_page<D: Disk, R: Runtime>(
     let merge = async |record: &RecordRef<'_>, mode| match (mode, &mut ingest) {
         (Mode::Siblings, _) => shard.merge_in_state(record).await,
         (Mode::Lww, Some(ingest)) => shard.merge_into(ingest, record, page.runtime.wall()),
-        (Mode::Lww, None) => shard.merge_in(record, page.runtime.wall()),
+        (Mode::Lww, None) => shard.merge_unseen(record, page.runtime.wall()),
         (Mode::Linearizable, _) => {
             let found = match shard.get_taken(record.token, record.namespace, record.key).await {
-                Err(Error::Corrupt { .. }) => None,
+                Err(Error::Corrupt { .. }) => {
+                    // The unreadable record was also a promise.
+                    let newest = Hole::newest_at(&Holes(shard).list(), record.token);
+                    page.late.raise(shard.partition_of(record.token), newest.unwrap_or_default());
+                    None
+                }
                 found => found?,
             };
             let merged = page.merge_register(record, found)?;

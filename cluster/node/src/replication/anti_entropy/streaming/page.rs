@@ -1,5 +1,4 @@
-//! Validates and applies a page of another replica. Catch-up, rebuild and repair differ only in the records that they
-//! choose.
+//! Validates and applies a page of another replica. Catch-up and repair differ only in the records that they choose.
 //!
 //! Invariant: the whole page is validated before any record is merged. The topology under which it arrived is not
 //! confirmed as replaced while it is applied.
@@ -23,7 +22,7 @@ use crate::metadata::namespaces::{Mode, Schema};
 use crate::timeouts::BUSY_PAUSE_NANOS;
 
 /// Records merged between two yields, about 50 us: requests do not wait for a whole page.
-const RECORDS_AT_ONCE: usize = 32;
+pub(super) const RECORDS_AT_ONCE: usize = 32;
 
 /// A valid `SyncPage`, and what a task needs to apply it.
 pub(super) struct ReceivedPage<D: Disk, R: Runtime> {
@@ -42,31 +41,17 @@ pub(super) struct ReceivedPage<D: Disk, R: Runtime> {
 }
 
 impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
-    /// `raw` is the encoded message. An invalid page is counted as refused. One with an unknown namespace is only
-    /// dropped: it has crossed a change of the schema.
+    /// `raw` is the encoded message.
     pub(super) fn check(
         cx: &Context<D, R>,
         from: PeerShard,
         message: &PeerMessage<'_>,
         raw: &[u8],
     ) -> Option<Self> {
-        let &PeerMessage::SyncPage { partition, records, next, seen, .. } = message else {
+        let &PeerMessage::SyncPage { partition, next, .. } = message else {
             unreachable!("dispatched by its kind")
         };
-        let lww_bytes = records.iter().try_fold(0, |sum, record| {
-            let is_lww = cx.check_peer_record(&record).map_err(|it| it.1)? == Mode::Lww;
-            let bytes = if is_lww { record.key.len() + record.value.len() } else { 0 };
-            let is_inside = record.token.partition(cx.map.partition_bits()) == partition;
-            if is_inside { Ok(sum + bytes) } else { Err(Reason::Shard) }
-        });
-        let (true, Ok(lww_bytes), Ok(seen)) =
-            (cx.has_partition(partition), lww_bytes, SeenSet::decode(seen))
-        else {
-            if lww_bytes != Err(Reason::Namespace) {
-                cx.count_peer_refusal(from);
-            }
-            return None;
-        };
+        let (seen, lww_bytes) = check_page(cx, from, message)?;
         Some(ReceivedPage {
             shard: cx.store.clone(),
             runtime: cx.runtime.clone(),
@@ -102,16 +87,8 @@ impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
             }
             let namespace = self.schema.get(record.namespace).expect("the record was validated");
             let mode = if record.kind == Kind::Siblings { Mode::Siblings } else { namespace.mode };
-            let merged = loop {
-                match merge(&record, mode).await {
-                    Err(Error::Busy { .. }) => {
-                        self.runtime
-                            .sleep_until(self.runtime.now().after_nanos(BUSY_PAUSE_NANOS))
-                            .await
-                    }
-                    merged => break merged?,
-                }
-            };
+            let merged =
+                retry_while_busy(&self.runtime, async || merge(&record, mode).await).await?;
             if let MergedIn::Applied(lsn) = merged {
                 (last, count) = (last.max(lsn), count + 1);
             }
@@ -129,5 +106,47 @@ impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
             return Ok(Some(MergedIn::Duplicate));
         }
         Ok(self.late.merge(&self.shard, record, self.runtime.wall())?.map(MergedIn::Applied))
+    }
+}
+
+/// Returns the seen-set of a valid `SyncPage`, and the size of its last-write-wins keys and values. An invalid page is
+/// counted as refused. One with an unknown namespace is only dropped: it has crossed a change of the schema.
+pub(super) fn check_page<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    from: PeerShard,
+    message: &PeerMessage<'_>,
+) -> Option<(SeenSet, usize)> {
+    let &PeerMessage::SyncPage { partition, records, seen, .. } = message else {
+        unreachable!("dispatched by its kind")
+    };
+    let lww_bytes = records.iter().try_fold(0, |sum, record| {
+        let is_lww = cx.check_peer_record(&record).map_err(|it| it.1)? == Mode::Lww;
+        let bytes = if is_lww { record.key.len() + record.value.len() } else { 0 };
+        let is_inside = record.token.partition(cx.map.partition_bits()) == partition;
+        if is_inside { Ok(sum + bytes) } else { Err(Reason::Shard) }
+    });
+    let (true, Ok(lww_bytes), Ok(seen)) =
+        (cx.has_partition(partition), lww_bytes, SeenSet::decode(seen))
+    else {
+        if lww_bytes != Err(Reason::Namespace) {
+            cx.count_peer_refusal(from);
+        }
+        return None;
+    };
+    Some((seen, lww_bytes))
+}
+
+/// Repeats a merge while memory is full.
+pub(super) async fn retry_while_busy<T>(
+    runtime: &impl Runtime,
+    mut merge: impl AsyncFnMut() -> Result<T, Error>,
+) -> Result<T, Error> {
+    loop {
+        match merge().await {
+            Err(Error::Busy { .. }) => {
+                runtime.sleep_until(runtime.now().after_nanos(BUSY_PAUSE_NANOS)).await
+            }
+            merged => return merged,
+        }
     }
 }

@@ -1,424 +1,297 @@
-//! Rebuild: fetches the contents of a damaged block or a lost table from another replica.
+//! Rebuild: fills the holes that a damaged block, a lost table or a damaged log has left in this shard.
+//! `annulus_cluster`'s `rebuild.rs` has the rules, and defines the terms.
 //!
 //! ```text
-//! Sync{nothing seen, from the range's first token}  ->   a replica that has seen all that we had
-//!                                                   <-   SyncPage: all its records there
-//! new and missing records are merged; a record that only this replica has, though the helper has seen it,
-//! was replaced or deleted there, perhaps by a record that was lost here: so it is deleted
-//! after the last page the range is marked as complete
+//! rebuild.rs   passes over all holes, one range of one partition at a time
+//! attempt.rs   reads that range from one intact replica, or else twice from every member
+//! merge.rs     checks one page of each source for a loss, and stores the result
+//! serve.rs     the other members' side
 //! ```
 //!
-//! A shard that opens with a loss may have forgotten what it had seen. Its helper must have all that the other replicas have.
-//! That also suffices for the writes of each of those replicas, which may have lost the only other copy of one.
-//! A replica that is damaged too cannot bring the helper up to date, so whatever it can read of the range is merged first.
-//! `sources.rs` has these rules.
-//!
-//! Invariant: until then reads of the range fail here and are served by other replicas; "absent" is never
-//! returned. During a rebuild the partition's purge floor does not advance, so that tombstones of the
-//! meantime still cover what an older page brings back.
+//! Invariant: a hole ends only if no write in it is needed any more, each has a voucher or never reached a second disk,
+//! or the schema records the loss. Until then reads of the range fail here, and other replicas serve them.
 
+mod attempt;
 mod merge;
-mod sources;
+pub(in crate::replication) mod serve;
 
-use std::rc::Rc;
+use std::collections::{BTreeSet, VecDeque};
 
 use annulus_cluster::NodeId;
-use annulus_cluster::anti_entropy::{Floor, PeerShard, Tracking};
+use annulus_cluster::anti_entropy::Tracking;
+use annulus_cluster::internal::RebuildPage;
 use annulus_cluster::message::PeerMessage;
-use annulus_engine::Error;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::seen::SeenSet;
-use annulus_engine::model::{Instant, PartitionId, Token, TokenRange};
+use annulus_engine::internal::Holes;
+use annulus_engine::model::{Instant, PartitionId, TokenRange};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::sstable::TableId;
+use annulus_engine::tables::Ranges;
 
-use self::sources::{Incident, Terms, has_linearizable_keys, is_damaged};
+use self::attempt::{Attempt, Goal, Outcome, Terms, other_members};
+use crate::context::Context;
 use crate::context::answer::PeerRequest;
-use crate::context::done::{Done, MergedPage};
-use crate::context::{Context, TaskOwner};
-use crate::replication::anti_entropy::streaming::catch_up::SYNC_FAILED_LEVEL;
-use crate::replication::anti_entropy::streaming::page::ReceivedPage;
-use crate::replication::anti_entropy::streaming::session::{LatePageAction, Session};
-use crate::timeouts::{DAMAGE_CHECK_NANOS, WITHHELD_NANOS};
+use crate::context::view::View;
+use crate::metadata::namespaces::losses::{LOSSES_LEVEL, Loss};
+use crate::replication::anti_entropy::losses::LossRecorder;
+use crate::replication::membership::consensus::Registers;
+use crate::timeouts::{DAMAGE_CHECK_NANOS, HINT_AMNESIA_NANOS, REBUILD_PAUSE_NANOS_MAX};
 
-/// Target size of a page, in bytes.
-const PAGE_BYTES: u32 = 256 << 10;
+/// How often an attempt begins again at once because the damage has changed, before the other ranges get their turn.
+const RESTARTS_MAX: u32 = 8;
 
-/// A range that is being rebuilt.
+/// One visit of every hole.
 #[derive(Debug)]
-struct Filling {
-    session: Session,
-    range: TokenRange,
-    /// The replicas to read after the session's: the helper, and on top of it the damaged ones.
-    remaining: Vec<PeerShard>,
-    terms: Terms,
-    /// The damaged blocks in `range` when the attempt began.
-    blocks: Vec<(TableId, u64)>,
-    /// A purge floor to be applied after the rebuild.
-    floor: Option<Floor>,
-}
-
-impl Filling {
-    /// Returns false if the helper has been read.
-    fn read_next_replica(&mut self, now: Instant) -> bool {
-        let Some(next) = self.remaining.pop() else { return false };
-        self.session = Session::new(self.session.partition, self.range.first, next, now);
-        true
-    }
+struct Pass {
+    /// The first one is under way.
+    left: VecDeque<(TokenRange, Goal)>,
+    restarts: u32,
+    /// Whether an earlier pass has left these holes. Each block is then read again, in case its error was transient.
+    is_repeated: bool,
+    /// The members that have failed to return a page. Asking them for each range would take too long.
+    failed: BTreeSet<NodeId>,
+    /// They are recorded together, at the end.
+    losses: Vec<Loss>,
 }
 
 /// The rebuilds of one shard: one at a time.
 #[derive(Debug)]
 pub(crate) struct Rebuild {
-    filling: Option<Filling>,
-    /// The ID of the task that clears a range without a rebuild.
-    clearing: Option<u64>,
+    attempt: Option<Attempt>,
+    pass: Option<Pass>,
     next_check: Instant,
-    /// Counts attempts that have not succeeded, so that ranges and helpers alternate.
-    attempts: usize,
-    incident: Incident,
-    /// Since when each helper has lacked writes whose loss an operator must accept.
-    withheld_since: Option<Instant>,
+    next_pass: Instant,
+    /// The pause after the last pass, or 0 if the holes are new.
+    pause_nanos: u64,
+    /// The holes at the last check.
+    known: Ranges,
+    /// How often an operator has accepted a loss, and the holes that were known the last time.
+    acceptances: u64,
+    accepted: Ranges,
+    /// Since when all members are connected, while there are holes.
+    all_linked_since: Option<Instant>,
+    losses: LossRecorder,
 }
 
 impl Rebuild {
     pub(in crate::replication) fn new(now: Instant) -> Rebuild {
         Rebuild {
-            filling: None,
-            clearing: None,
+            attempt: None,
+            pass: None,
             next_check: now,
-            attempts: 0,
-            incident: Incident::default(),
-            withheld_since: None,
+            next_pass: now,
+            pause_nanos: 0,
+            known: Ranges::default(),
+            acceptances: 0,
+            accepted: Ranges::default(),
+            all_linked_since: None,
+            losses: LossRecorder::default(),
         }
     }
 
-    /// Holds a purge floor back while its partition is being rebuilt.
-    pub(in crate::replication) fn hold(&mut self, floor: Floor) -> Option<Floor> {
-        match &mut self.filling {
-            Some(filling) if filling.session.partition == floor.partition => {
-                filling.floor = Some(floor);
-                None
-            }
-            _ => Some(floor),
-        }
-    }
-
-    /// Begins a rebuild if one is needed, and ends one whose page does not arrive.
+    /// Looks for holes, begins a pass if one is due, and repeats late requests.
     pub(crate) fn turn<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         tracking: &Tracking,
     ) {
-        let now = cx.now;
-        if std::mem::take(&mut cx.damage_met) {
-            self.next_check = now;
+        if std::mem::take(&mut cx.damage_met) || cx.now >= self.next_check {
+            self.next_check = cx.now.after_nanos(DAMAGE_CHECK_NANOS);
+            self.check(cx);
         }
-        match self.filling.as_ref().and_then(|filling| filling.session.late(now)) {
-            Some(LatePageAction::Resend) => return self.request_page(cx),
-            Some(LatePageAction::GiveUp) => return self.give_up_replica(cx),
-            None => {}
-        }
-        if self.filling.is_some() || now < self.next_check {
-            return;
-        }
-        self.next_check = now.after_nanos(DAMAGE_CHECK_NANOS);
-        let unknown = cx.store.unknown_ranges();
-        self.incident.update(cx, &unknown);
-        if unknown.is_empty() {
-            (self.withheld_since, cx.watched.serving.lacks_rebuild_source) = (None, false);
-        } else {
-            self.begin(cx, tracking, &unknown);
+        if let Some(attempt) = &mut self.attempt {
+            let outcome = attempt.expire(cx);
+            self.follow(cx, outcome);
+        } else if !self.known.is_empty() && cx.now >= self.next_pass && !cx.store.is_poisoned() {
+            let (left, is_repeated) = (self.plan(cx, tracking), self.pause_nanos > 0);
+            self.pause_nanos =
+                (2 * self.pause_nanos).clamp(DAMAGE_CHECK_NANOS, REBUILD_PAUSE_NANOS_MAX);
+            let (failed, losses) = Default::default();
+            self.pass = Some(Pass { left, restarts: 0, is_repeated, failed, losses });
+            self.begin_next(cx);
         }
     }
 
-    fn begin<D: Disk, R: Runtime>(
+    /// Stores the losses that a pass has found. The next pass then continues without those writes.
+    #[inline]
+    pub(in crate::replication) fn record_losses<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        tracking: &Tracking,
-        unknown: &[TokenRange],
+        registers: &mut Registers,
     ) {
-        let bits = cx.map.partition_bits();
-        let topology = Rc::clone(&cx.network.topology);
-        let own = topology.own();
-        let parts: Vec<(PartitionId, TokenRange)> = cx
-            .own_partitions()
-            .into_iter()
-            // Records of other partitions are not needed here.
-            .filter(|partition| topology.is_replica_of(*partition, own))
-            .flat_map(|partition| {
-                let whole = partition.range(bits);
-                let met = unknown.iter().filter(move |range| range.overlaps(&whole));
-                met.map(move |range| {
-                    let (first, last) = (range.first.max(whole.first), range.last.min(whole.last));
-                    (partition, TokenRange { first, last })
-                })
-            })
-            .collect();
-        let attempt = self.attempts;
-        self.attempts = attempt.wrapping_add(1);
-        if parts.is_empty() {
-            return self.clear_unneeded(cx, tracking, unknown);
+        if self.losses.turn(cx, registers) {
+            self.next_pass = cx.now;
         }
-        let (partition, range) = parts[attempt % parts.len()];
-        let may_help = |node: &NodeId| {
-            *node != own
-                && cx.network.peers.is_linked(*node)
-                && topology.is_replica_of(partition, *node)
-        };
-        let helpers: Vec<NodeId> =
-            topology.holders(partition).into_iter().filter(may_help).collect();
-        if helpers.is_empty() {
+    }
+
+    fn check<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) {
+        let (unknown, acceptances) = (cx.store.unknown_ranges(), cx.services.accepted_losses());
+        for range in unknown.iter().filter(|it| !self.known.covers(it)) {
+            // A single node counts the requests that fail. In a cluster, other replicas serve them.
+            cx.metrics.borrow_mut().counters.corruptions +=
+                u64::from(!cx.network.topology.is_alone());
+            self.losses.forget(*range);
+            self.accepted.subtract(range);
+            (self.next_pass, self.pause_nanos) = (cx.now, 0);
+        }
+        self.known = unknown.into_iter().collect();
+        if acceptances > std::mem::replace(&mut self.acceptances, acceptances) {
+            (self.accepted, self.next_pass) = (self.known.clone(), cx.now);
+        }
+        let is_linked = |node| cx.network.peers.is_linked(node);
+        if self.known.is_empty() || !other_members(cx).all(is_linked) {
+            self.all_linked_since = None;
+        } else if self.all_linked_since.is_none() {
+            (self.all_linked_since, self.next_pass) = (Some(cx.now), cx.now);
+        }
+    }
+
+    /// The holes that need no rebuild, and then the others by partition.
+    fn plan<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        tracking: &Tracking,
+    ) -> VecDeque<(TokenRange, Goal)> {
+        let holes: Ranges = cx.store.unknown_ranges().into_iter().collect();
+        let (mut needed, mut planned) = (Ranges::default(), Vec::new());
+        for partition in cx.own_partitions() {
+            for range in holes.within(&partition.range(cx.map.partition_bits())) {
+                let goal = self.goal(cx, tracking, partition, range);
+                if goal != Some(Goal::GiveUp) {
+                    needed.add(range);
+                    planned.extend(goal.map(|goal| (range, goal)));
+                }
+            }
+        }
+        let mut unneeded = holes;
+        needed.iter().for_each(|range| unneeded.subtract(&range));
+        unneeded.iter().map(|range| (range, Goal::GiveUp)).chain(planned).collect()
+    }
+
+    /// What to do about a hole in a partition of this shard; `None` if it must wait.
+    fn goal<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        tracking: &Tracking,
+        partition: PartitionId,
+        range: TokenRange,
+    ) -> Option<Goal> {
+        let (topology, holes) = (&cx.network.topology, Holes(&cx.store));
+        let group = partition.placement_group(cx.map.partition_bits());
+        let mut namespaces = cx.schema.iter().filter(|it| it.id.placement_group() == group);
+        if !namespaces.any(|it| holes.may_contain(range, it.id)) {
+            return Some(Goal::GiveUp);
+        }
+        if topology.is_replica_of(partition, topology.own()) {
+            return Some(Goal::Rebuild);
+        }
+        if cx.store.is_busy(partition) || !cx.store.seen(partition).is_empty() {
+            // Hints are dropped once all replicas have them.
+            let is_delivered =
+                tracking.fallback_done(partition, &View { shard: &cx.store, wall: cx.wall });
+            return (!is_delivered && cx.schema.level() >= LOSSES_LEVEL).then_some(Goal::Rebuild);
+        }
+        // The log may have contained hints. A replica that cannot pass their writes on must still find this mark.
+        let has_waited = |since| cx.now.nanos_since(since) >= HINT_AMNESIA_NANOS;
+        (!holes.has_amnesia(range) || self.all_linked_since.is_some_and(has_waited))
+            .then_some(Goal::GiveUp)
+    }
+
+    /// Begins the attempt for the first range that is left, or ends the pass.
+    fn begin_next<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+        let pass = self.pass.as_mut().expect("a pass is under way");
+        if let Some(&(range, goal)) = pass.left.front() {
+            let terms = Terms {
+                recorded: self.losses.recorded().within(&range).collect(),
+                is_accepted: self.accepted.covers(&range),
+                rechecks: pass.is_repeated,
+                failed: std::mem::take(&mut pass.failed),
+            };
+            self.attempt = Some(Attempt::begin(cx, range, goal, terms));
             return;
         }
-        let helper = helpers[(attempt % parts.len() + attempt / parts.len()) % helpers.len()];
-        let damaged = helpers.iter().copied().filter(|it| {
-            *it != helper
-                && is_damaged(cx, *it, range.first)
-                && cx.schema.level() >= SYNC_FAILED_LEVEL
-        });
-        let shard_of =
-            |node| cx.network.peer_shard(node, partition).expect("helpers are connected");
-        let mut remaining: Vec<PeerShard> =
-            std::iter::once(helper).chain(damaged).map(shard_of).collect();
-        let Some(terms) = self.incident.terms(cx, tracking, range, helper) else { return };
-        tracing::warn!(
-            partition = partition.0,
-            first = %range.first,
-            last = %range.last,
-            node = helper.0,
-            "rebuilding an unreadable range from another replica"
-        );
-        let source = remaining.pop().expect("it contains the helper");
-        let session = Session::new(partition, range.first, source, cx.now);
-        let blocks = cx.store.damaged_blocks(range);
-        assert!(self.filling.is_none(), "one rebuild runs at a time");
-        self.filling = Some(Filling { session, range, remaining, terms, blocks, floor: None });
-        self.request_page(cx);
+        let Pass { losses, is_repeated, .. } = self.pass.take().expect("a pass is under way");
+        losses.into_iter().filter(|_| is_repeated).for_each(|loss| self.losses.report(loss));
+        self.next_pass = cx.now.after_nanos(self.pause_nanos);
+        self.check(cx);
     }
 
-    /// No replica of this node is in `unknown`: clears the damage of adjacent partitions. Tables keep the records of a
-    /// partition that has moved away, and their compaction would fail for ever. So would the delivery of hints.
-    fn clear_unneeded<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        tracking: &Tracking,
-        unknown: &[TokenRange],
-    ) {
-        let (topology, bits) = (&cx.network.topology, cx.map.partition_bits());
-        let is_unneeded = |it: &PartitionId| {
-            !cx.store.is_busy(*it) && self.incident.may_give_up(cx, tracking, *it)
-        };
-        let first_run = |range: &TokenRange| {
-            let mut all =
-                (range.first.partition(bits).0..=range.last.partition(bits).0).map(PartitionId);
-            let first = all.find(is_unneeded)?;
-            let last = all.take_while(is_unneeded).last().unwrap_or(first);
-            Some(TokenRange { first: first.range(bits).first, last: last.range(bits).last })
-        };
-        if self.clearing.is_some() || topology.is_alone() {
-            return;
+    /// Continues the pass if the attempt has ended.
+    fn follow<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, outcome: Option<Outcome>) {
+        let Some(outcome) = outcome else { return };
+        let attempt = self.attempt.take().expect("the outcome is that of an attempt");
+        let pass = self.pass.as_mut().expect("an attempt belongs to a pass");
+        let (range, _) = pass.left[0];
+        pass.failed = attempt.end(cx);
+        pass.restarts += 1;
+        match outcome {
+            Outcome::Changed if pass.restarts <= RESTARTS_MAX => return self.begin_next(cx),
+            Outcome::Changed | Outcome::Blocked => {}
+            Outcome::Unrecorded(losses) => pass.losses.extend(losses),
+            Outcome::Cleared => {
+                self.losses.forget(range);
+                self.accepted.subtract(&range);
+            }
         }
-        let Some(range) = unknown.iter().find_map(first_run) else { return };
-        let (shard, id) = (cx.store.clone(), cx.network.next_id());
-        self.clearing = Some(id);
-        cx.spawn(async move {
-            Done::RebuildCleared { id, cleared: shard.give_up_unknown(range).await }
-        });
+        pass.restarts = 0;
+        pass.left.pop_front();
+        self.begin_next(cx);
     }
 
-    fn request_page<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
-        let Filling { session, .. } = self.filling.as_mut().expect("a rebuild is in progress");
-        match cx.network.peers.is_linked(session.helper.node) {
-            true => session.request_next_page(cx, &SeenSet::new(), PAGE_BYTES),
-            false => self.end(cx, false),
-        }
+    /// Whether a page with this ID is expected.
+    pub(in crate::replication) fn awaits(&self, request: PeerRequest) -> bool {
+        self.attempt.as_ref().is_some_and(|attempt| attempt.awaits(request))
     }
 
-    /// Continues without a damaged replica that returns no page, if the helper can prove that it has all lost writes.
-    fn give_up_replica<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
-        let filling = self.filling.as_mut().expect("a rebuild is in progress");
-        if !filling.terms.require_all_writes() || !filling.read_next_replica(cx.now) {
-            return self.end(cx, false);
-        }
-        self.request_page(cx);
-    }
-
-    /// Whether a page with this id is expected.
-    pub(in crate::replication) fn awaits(&self, id: u64) -> bool {
-        self.filling.as_ref().is_some_and(|filling| filling.session.id == id)
-    }
-
-    /// A page has arrived.
+    /// A page has arrived. Before format version 6 it has no prefix, and its sender has no hole in it.
     pub(in crate::replication) fn take_page<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        PeerRequest { from, id }: PeerRequest,
+        request: PeerRequest,
+        boot_epoch: u64,
+        prefix: RebuildPage,
         message: &PeerMessage<'_>,
         raw: &[u8],
     ) {
-        let filling = self.filling.as_mut().expect("the caller has checked `awaits`");
-        // A duplicate, or not from the helper.
-        if !filling.session.awaits(id, from) {
-            return;
+        if let Some(attempt) = self.attempt.as_mut().filter(|it| it.awaits(request)) {
+            let outcome = attempt.take_page(cx, request.from, boot_epoch, prefix, message, raw);
+            self.follow(cx, outcome);
         }
-        let Some(page) = ReceivedPage::check(cx, from, message, raw) else {
-            return self.end(cx, false);
-        };
-        // A helper that lacks writes cannot show what is missing here.
-        let is_helper = filling.remaining.is_empty();
-        if is_helper && !filling.terms.are_met_by(&page.seen, cx.network.topology.own()) {
-            // The writes may be on their way to the helper.
-            if filling.terms.may_revert {
-                let since = *self.withheld_since.get_or_insert(cx.now);
-                cx.watched.serving.lacks_rebuild_source |=
-                    cx.now.nanos_since(since) >= WITHHELD_NANOS;
-            }
-            return self.end(cx, false);
-        }
-        filling.session.merging = true;
-        let (range, place) = (filling.range, filling.session.place.clone());
-        let late = filling.terms.late;
-        cx.spawn_as(TaskOwner::Peer, "rebuild", async move {
-            let merged = async {
-                if !is_helper {
-                    page.hide_until_rebuilt(range).await?;
-                }
-                page.rebuild(range, place, late).await
-            };
-            Done::Rebuilt { id, page: merged.await }
-        });
     }
 
-    /// The replica cannot read a page, which may belong to another transfer.
+    /// A member cannot read a page, which may belong to another transfer.
     pub(in crate::replication) fn page_failed<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        PeerRequest { from, id }: PeerRequest,
-        damaged_until: Option<Token>,
+        request: PeerRequest,
     ) {
-        let Some(filling) = self.filling.as_mut().filter(|it| it.session.awaits(id, from)) else {
-            return;
-        };
-        if damaged_until.is_some()
-            && has_linearizable_keys(cx, filling.session.partition)
-            && self.incident.also_damaged.insert((from.node, filling.range.first))
-        {
-            // That changes the terms.
-            self.repeat_attempt(cx.now);
-            return self.end(cx, false);
-        }
-        match damaged_until.filter(|_| !filling.remaining.is_empty()) {
-            None => return self.give_up_replica(cx),
-            Some(last) if last < filling.range.last => {
-                filling.session =
-                    Session::new(filling.session.partition, Token(last.0 + 1), from, cx.now);
-            }
-            Some(_) => _ = filling.read_next_replica(cx.now),
-        }
-        self.request_page(cx);
-    }
-
-    /// A page has been merged.
-    pub(crate) fn merged<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        id: u64,
-        page: Result<MergedPage, Error>,
-    ) {
-        // The rebuild was given up during the merge.
-        let Some(filling) = self.filling.as_mut().filter(|filling| filling.session.id == id) else {
-            return;
-        };
-        let page = match page {
-            Ok(page) if page.is_spoiled => {
-                self.incident.has_repair_failed = true;
-                return self.end(cx, false);
-            }
-            Ok(page) => page,
-            Err(error) => {
-                tracing::warn!(%error, "cannot merge a rebuild page");
-                return self.end(cx, false);
-            }
-        };
-        cx.metrics.borrow_mut().counters.refilled_records += page.merged;
-        if filling.session.merged(page.merged, page.next) || filling.read_next_replica(cx.now) {
-            return self.request_page(cx);
-        }
-        filling.session.merging = true;
-        let (shard, range, blocks) = (cx.store.clone(), filling.range, filling.blocks.clone());
-        cx.spawn(async move {
-            // The pages may have relied on a block that was found damaged afterwards, or have missed one that a
-            // compaction could read.
-            let cleared = match shard.damaged_blocks(range) == blocks {
-                true => shard.clear_unknown(range).await,
-                false => Err(Error::Busy { what: "the damage has changed during the rebuild" }),
-            };
-            Done::RebuildCleared { id, cleared }
-        });
-    }
-
-    /// The range has been marked as complete.
-    pub(crate) fn cleared<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        id: u64,
-        cleared: Result<(), Error>,
-    ) {
-        if self.clearing.take_if(|it| *it == id).is_some() && cleared.is_ok() {
-            self.next_check = cx.now;
-        }
-        if self.awaits(id) {
-            if let Err(error) = &cleared {
-                tracing::warn!(%error, "cannot mark a rebuilt range as complete");
-            }
-            self.end(cx, cleared.is_ok());
+        if let Some(attempt) = self.attempt.as_mut().filter(|it| it.awaits(request)) {
+            let outcome = attempt.source_lost(cx, request.from.node);
+            self.follow(cx, outcome);
         }
     }
 
-    fn end<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, succeeded: bool) {
-        let now = cx.now;
-        let filling = self.filling.take().expect("a rebuild is in progress");
-        assert!(!succeeded || filling.session.merging, "success follows the last page");
-        if let Some(floor) = filling.floor {
-            cx.set_floor(floor);
-        }
-        if succeeded {
-            (self.withheld_since, cx.watched.serving.lacks_rebuild_source) = (None, false);
-            cx.metrics.borrow_mut().counters.ranges_refilled += 1;
-            tracing::info!(
-                partition = filling.session.partition.0,
-                records = filling.session.records,
-                "unreadable range was rebuilt"
-            );
-            // Ballots that were accepted here and lost stay promised.
-            let promised = cx.store.clock_now(cx.wall);
-            cx.late.raise(filling.session.partition, promised);
-            cx.store.touch_partition(filling.session.partition);
-            // The adjacent range follows, so the manifest lists few ranges.
-            self.repeat_attempt(now);
-        }
-    }
-
-    /// The next attempt begins at once, with the same choice of a range and a helper.
-    fn repeat_attempt(&mut self, now: Instant) {
-        (self.next_check, self.attempts) = (now, self.attempts.wrapping_sub(1));
-    }
-
-    /// The helper is lost. A page that has arrived is still merged.
-    pub(in crate::replication) fn helper_lost<D: Disk, R: Runtime>(
+    /// The link to a member is broken.
+    pub(in crate::replication) fn source_lost<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         node: NodeId,
     ) {
-        let session = self.filling.as_ref().map(|filling| &filling.session);
-        if session.is_some_and(|session| session.helper.node == node && !session.merging) {
-            self.end(cx, false);
-        }
+        self.all_linked_since = None;
+        let outcome = self.attempt.as_mut().and_then(|attempt| attempt.source_lost(cx, node));
+        self.follow(cx, outcome);
     }
 
-    /// The shard was reopened or split: the rebuild in progress is obsolete.
-    pub(crate) fn forget(&mut self) {
-        (self.filling, self.clearing) = (None, None);
+    /// The task with this ID has ended. Its attempt may have ended before.
+    pub(crate) fn task_done<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, id: u64) {
+        let outcome = self.attempt.as_mut().and_then(|attempt| attempt.task_done(cx, id));
+        self.follow(cx, outcome);
+    }
+
+    /// The shard was reopened or split: the pass in progress is obsolete.
+    pub(crate) fn forget<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) {
+        if let Some(attempt) = self.attempt.take() {
+            attempt.end(cx);
+        }
+        (self.pass, self.next_pass) = (None, cx.now);
     }
 }

@@ -80,6 +80,17 @@ impl Session {
         seen: &SeenSet,
         bytes_max: u32,
     ) {
+        self.request_prefixed(cx, &[], seen, bytes_max);
+    }
+
+    /// The same, with the prefix of a rebuild before the request.
+    pub(super) fn request_prefixed<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        prefix: &[u8],
+        seen: &SeenSet,
+        bytes_max: u32,
+    ) {
         assert!(!self.merging, "one page at a time is expected or merged");
         assert!(self.tries < PAGE_TRIES, "the requests for a page are bounded");
         self.id = cx.network.next_id();
@@ -96,7 +107,9 @@ impl Session {
             after: after.as_ref().map(|(namespace, key)| (*namespace, key.as_slice())),
             bytes_max,
         };
-        cx.network.post(self.helper, Lane::Background, &request);
+        let mut message = prefix.to_vec();
+        request.encode(&mut message);
+        cx.network.outbox.post_bytes(self.helper, Lane::Background, &message);
     }
 
     /// Whether this is the expected page.

@@ -38,6 +38,7 @@ impl Gossip {
             // A recovery cannot wait for space, and the others move no data.
             MetadataChange::Recover(_)
             | MetadataChange::RenewFeeds(_)
+            | MetadataChange::RecordLoss(_)
             | MetadataChange::Supersede { .. }
             | MetadataChange::Bootstrap(_)
             | MetadataChange::Topology(_)

@@ -1,183 +1,504 @@
-//! Applies a page of a rebuild.
+//! Merges one part of a rebuild: the page of each source, and the own readable records of the same keys.
 //!
-//! Invariant: a record is deleted here only if the page's sender has seen it, and no longer has it. A record that
-//! may have been read from a damaged block is stored again.
+//! Invariant: nothing is stored if the part has a loss that the schema lacks. A record that may have been read from a
+//! damaged block is stored again, because that block will never be read again.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
-use annulus_engine::Error;
+use annulus_cluster::NodeId;
+use annulus_cluster::internal::{self as rules, Choice, Copies, Doubt, KeyCopy, Source};
+use annulus_cluster::message::PeerMessage;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::causality::KeyState;
+use annulus_engine::internal::Holes;
+use annulus_engine::log::Lsn;
+use annulus_engine::model::causality::{InvalidState, Sibling};
+use annulus_engine::model::internal::{Hole, Span};
+use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{
-    Dot, Kind, NamespaceId, Record, RecordRef, Timestamp, Token, TokenRange,
+    Dot, Kind, NamespaceId, PartitionId, Record, RecordRef, Timestamp, Token, TokenRange, Value,
 };
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::{MergedIn, ScanRequest};
+use annulus_engine::shard::{MergedIn, ScanRequest, Shard};
+use annulus_engine::sstable::TableId;
+use annulus_engine::tables::Ranges;
+use annulus_engine::{Error, Result};
 
-use crate::context::done::MergedPage;
-use crate::metadata::namespaces::Mode;
-use crate::replication::anti_entropy::streaming::page::ReceivedPage;
+use crate::context::Context;
+use crate::context::done::Next;
+use crate::context::late::LateRecords;
+use crate::metadata::namespaces::{Mode, Schema};
+use crate::replication::anti_entropy::streaming::page::{RECORDS_AT_ONCE, retry_while_busy};
 use crate::replication::anti_entropy::streaming::session::{StreamPosition, first_token_after};
+use crate::timeouts::BUSY_PAUSE_NANOS;
 
-/// How often a merge is tried for a register that must be repaired first.
-const REGISTER_TRIES_MAX: u32 = 400;
+pub(super) const DAMAGE_CHANGED: Error =
+    Error::Busy { what: "the damage has changed during the rebuild" };
+/// Most bytes of own records in one part.
+const OWN_BYTES_MAX: usize = 1 << 20;
+/// How often the repairs of linearizable keys are awaited without any result: about a second.
+const IDLE_ROUNDS_MAX: u32 = 50;
 
 type Key = (Token, NamespaceId, Vec<u8>);
 
-/// What happens to the record of a register that is below a promise of this replica.
+/// How the sources were read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LateRegister {
-    /// The other replicas choose the key's record first.
-    Repair,
-    /// They are too few for that. Every majority then included the helper, or a replica whose data is given up.
-    Merge,
+pub(super) enum Path {
+    /// One replica vouches for every write of the hole.
+    Short,
+    /// All members were read.
+    Unfenced { has_linearizable_keys: bool },
+    /// The same, after each had refused all ballots that this replica has promised in the range.
+    Fenced,
 }
 
-fn key_of(record: &RecordRef<'_>) -> Key {
-    (record.token, record.namespace, record.key.to_vec())
+/// What an attempt knows about the writes in its hole.
+#[derive(Debug, Default)]
+pub(super) struct Evidence {
+    /// The own seen-set and holes when the attempt began.
+    pub(super) needed: Rc<SeenSet>,
+    pub(super) holes: Vec<Hole>,
+    /// The dots that are void, or that a readable record contains.
+    pub(super) accounted: SeenSet,
+    /// Whether that includes the own records of the whole partition.
+    pub(super) has_scanned: bool,
 }
 
-impl<D: Disk, R: Runtime> ReceivedPage<D, R> {
-    /// Precedes the merge of a damaged replica's page. A read trusts a record that is newer than the damage, but such a
-    /// state may lack siblings, and such a register may not be chosen.
-    pub(super) async fn hide_until_rebuilt(&self, range: TokenRange) -> Result<(), Error> {
-        let is_lww = |record: &RecordRef<'_>| {
-            let mode = self.schema.get(record.namespace).map(|it| it.mode);
-            record.kind != Kind::Siblings && mode == Some(Mode::Lww)
+/// A valid page of another member.
+#[derive(Debug)]
+pub(super) struct SourcePage {
+    pub(super) node: NodeId,
+    pub(super) is_replica: bool,
+    pub(super) has_amnesia: bool,
+    pub(super) seen: SeenSet,
+    pub(super) holes: Vec<Hole>,
+    pub(super) next: Next,
+    /// The encoded `SyncPage`, or nothing.
+    pub(super) raw: Vec<u8>,
+}
+
+/// The result of [`Merge::run`].
+#[derive(Debug, Default)]
+pub(super) struct Merged {
+    /// `None` at the end of the range.
+    pub(super) next: Option<StreamPosition>,
+    pub(super) stored_count: u64,
+    /// Losses that the schema lacks. Nothing was stored.
+    pub(super) unrecorded: Vec<Doubt>,
+    /// The part must be read again on [`Path::Fenced`], because a linearizable key could not be stored.
+    pub(super) needs_fence: bool,
+    /// Whether a newer record of a readable linearizable key was left to catch-up.
+    pub(super) has_left_out_records: bool,
+}
+
+/// The input of the task that merges one part.
+pub(super) struct Merge<D: Disk, R: Runtime> {
+    pub(super) shard: Shard<D, R>,
+    pub(super) runtime: R,
+    pub(super) late: LateRecords,
+    pub(super) schema: Rc<Schema>,
+    pub(super) topology: Rc<()>,
+    pub(super) own: NodeId,
+    pub(super) holders: Vec<NodeId>,
+    pub(super) has_amnesia: bool,
+    /// The range of the attempt, and its damaged blocks.
+    pub(super) range: TokenRange,
+    pub(super) blocks: Vec<(TableId, u64)>,
+    /// The part follows this position, and ends with that key or with the range.
+    pub(super) position: StreamPosition,
+    pub(super) end: Next,
+    pub(super) pages: Vec<SourcePage>,
+    pub(super) path: Path,
+    pub(super) evidence: Rc<RefCell<Evidence>>,
+    pub(super) recorded: Ranges,
+    /// Whether an earlier part has a loss that the schema lacks.
+    pub(super) only_checks: bool,
+}
+
+/// What became of another source's record of a linearizable key.
+enum Register {
+    Stored(MergedIn),
+    /// The own record is readable, and a promise forbids the newer one.
+    LeftOut(MergedIn),
+    /// The other replicas repair the key first.
+    Pending,
+}
+
+/// Whether the own seen-set of the partition may lack writes that this node has acknowledged.
+pub(super) fn has_amnesia<D: Disk, R: Runtime>(cx: &Context<D, R>, partition: PartitionId) -> bool {
+    Holes(&cx.store).has_amnesia(partition.range(cx.map.partition_bits()))
+        || (cx.may_lack_data() && !cx.store.is_founded(partition))
+}
+
+/// The position after a key, unless the range ends there.
+pub(super) fn position_after(
+    (token, namespace, key): Key,
+    range: TokenRange,
+) -> Option<StreamPosition> {
+    (first_token_after(token, Some((namespace, &key))) <= range.last)
+        .then_some((token, Some((namespace, key))))
+}
+
+impl Evidence {
+    /// Whether this page alone vouches for every write that the hole may contain.
+    pub(super) fn is_covered_by(&self, range: TokenRange, page: &SourcePage) -> bool {
+        let own = Source {
+            node: NodeId(u32::MAX),
+            seen: &self.needed,
+            holes: &self.holes,
+            ..page.source()
         };
-        let records = self.records().filter(|it| range.contains(it.token) && !is_lww(it));
-        match records.map(|it| it.timestamp).max() {
-            Some(newest) => self.shard.extend_unknown(range, newest).await,
-            None => Ok(()),
-        }
+        page.holes.is_empty()
+            && rules::doubts(range, &own, &[page.source()], &self.accounted).is_empty()
     }
 
-    /// Merges what this replica lacks of the range, and deletes what the helper has deleted. The page begins at `place`.
-    pub(super) async fn rebuild(
-        self,
-        range: TokenRange,
-        place: StreamPosition,
-        late: LateRegister,
-    ) -> Result<MergedPage, Error> {
-        let (mut ours, shard) = (self.ours(range, &place).await?, &self.shard);
-        let mut kept = Vec::new();
-        let is_wanted = |record: &RecordRef<'_>| {
-            let mode = self.schema.get(record.namespace).map(|it| it.mode);
-            let is_state = record.kind == Kind::Siblings || mode == Some(Mode::Siblings);
-            let own = ours.remove(&key_of(record));
-            let own = own.filter(|own| !is_state && own.as_ref().version() >= record.version());
-            own.map(|own| kept.push(own)).is_none()
+    /// For a new survey: records that were readable may be damaged by now.
+    pub(super) fn forget_records(&mut self, void: Option<Span>) {
+        (self.accounted, self.has_scanned) = (SeenSet::new(), false);
+        void.inspect(|span| span.add_to(&mut self.accounted));
+    }
+}
+
+impl SourcePage {
+    /// A member that was removed by force has lost whatever it had.
+    pub(super) fn of_removed(node: NodeId, is_replica: bool) -> SourcePage {
+        let (seen, holes, next, raw) = Default::default();
+        SourcePage { node, is_replica, has_amnesia: true, seen, holes, next, raw }
+    }
+
+    pub(super) fn records(&self) -> impl Iterator<Item = RecordRef<'_>> {
+        let records = match PeerMessage::decode(&self.raw) {
+            Ok(PeerMessage::SyncPage { records, .. }) => Some(records),
+            _ => None,
         };
-        let mut tries = 0;
-        let mut merge = async |record: &RecordRef<'_>, mode| match mode {
-            // If a register cannot be repaired, the whole rebuild is tried again.
-            _ if tries == REGISTER_TRIES_MAX => Ok(MergedIn::Duplicate),
-            Mode::Siblings => shard.restore_state(record, &self.seen).await,
-            Mode::Lww => shard.merge_again(record, self.runtime.wall()).map(MergedIn::Applied),
-            Mode::Linearizable => {
-                let found = shard.get_readable(record.token, record.namespace, record.key).await?;
-                let merged = match (found, late) {
-                    // The scan could not read it.
-                    (Some(own), _) if own.as_ref().version() >= record.version() => Some(
-                        MergedIn::Applied(shard.merge_again(&own.as_ref(), self.runtime.wall())?),
-                    ),
-                    (found, LateRegister::Repair) => self.merge_register(record, found)?,
-                    (_, LateRegister::Merge) => Some(self.merge_lost_register(record).await?),
-                };
-                tries = if merged.is_some() { 0 } else { tries + 1 };
-                merged.ok_or(Error::Busy { what: "a linearizable key is being repaired" })
-            }
+        records.into_iter().flat_map(|it| it.iter())
+    }
+
+    fn source(&self) -> Source<'_> {
+        let SourcePage { node, is_replica, has_amnesia, .. } = *self;
+        Source { node, is_replica, has_amnesia, seen: &self.seen, holes: &self.holes }
+    }
+}
+
+impl<D: Disk, R: Runtime> Merge<D, R> {
+    pub(super) async fn run(mut self) -> Result<Merged> {
+        let seen = self.shard.seen(self.shard.partition_of(self.range.first));
+        let (own_records, own_holes) = self.read_own().await?;
+        let last = self.end.as_ref().map_or(self.range.last, |it| it.0);
+        let part = TokenRange { first: self.position.0, last };
+        let is_replica = self.holders.contains(&self.own);
+        let own = Source {
+            node: self.own,
+            is_replica,
+            has_amnesia: self.has_amnesia,
+            seen: &seen,
+            holes: &own_holes,
         };
-        let theirs = self.records().filter(|it| range.contains(it.token)).filter(is_wanted);
-        let mut merged = self.apply(theirs, &mut merge).await?;
-        // The helper does not have the remaining keys.
-        let mut deletes = Vec::new();
-        for own in ours.into_values() {
-            match self.without_obsolete(&own) {
-                Some(delete) => deletes.push(delete),
-                None => kept.push(own),
-            }
-        }
-        let delete = async |record: &RecordRef<'_>, mode| {
-            // A tombstone has the version of the value that it replaces, so a register would ignore it.
-            merge(record, if record.kind == Kind::Siblings { mode } else { Mode::Lww }).await
-        };
-        merged += self.apply(deletes.iter().map(Record::as_ref), delete).await?;
-        let at_risk =
-            kept.iter().map(Record::as_ref).filter(|it| shard.is_in_damaged_block(it.token));
-        let store_again = async |record: &RecordRef<'_>, mode| {
-            merge(record, if mode == Mode::Siblings { mode } else { Mode::Lww }).await
-        };
-        self.apply(at_risk, store_again).await?;
-        let next = self.next.filter(|(token, namespace, key)| {
-            first_token_after(*token, Some((*namespace, key))) <= range.last
+        // In a large cluster, most members have nothing to do with the partition.
+        let pages = self.pages.iter().filter(|it| {
+            it.is_replica || it.has_amnesia || !it.seen.is_empty() || it.records().next().is_some()
         });
-        Ok(MergedPage { merged, is_spoiled: tries == REGISTER_TRIES_MAX, ingest: None, next })
-    }
-
-    /// Merges a record without a repair, unless nothing of the key was lost. The own record is then stored again, and
-    /// catch-up fetches the later one.
-    async fn merge_lost_register(&self, record: &RecordRef<'_>) -> Result<MergedIn, Error> {
-        match self.shard.get(record.token, record.namespace, record.key).await {
-            Err(Error::Corrupt { .. }) => {}
-            Ok(Some(own)) => {
-                return self
-                    .shard
-                    .merge_again(&own.as_ref(), self.runtime.wall())
-                    .map(MergedIn::Applied);
+        let sources: Vec<Source<'_>> =
+            std::iter::once(own).chain(pages.clone().map(SourcePage::source)).collect();
+        let mut keys: BTreeMap<(Token, NamespaceId, &[u8]), Copies<'_>> = BTreeMap::new();
+        let others = (1..).zip(pages).flat_map(|(at, page)| page.records().map(move |it| (at, it)));
+        for (at, record) in own_records.iter().map(|it| (0, it.as_ref())).chain(others) {
+            if self.is_in_part(&record) {
+                let empty = || {
+                    let copies =
+                        sources.iter().map(|source| KeyCopy { source, record: None }).collect();
+                    Copies { token: record.token, copies }
+                };
+                let key = (record.token, record.namespace, record.key);
+                keys.entry(key).or_insert_with(empty).copies[at].record = Some(record);
             }
-            read => return read.map(|_| MergedIn::Duplicate),
         }
-        let wall = self.runtime.wall();
-        self.late.merge_despite_promises(&self.shard, record, wall).map(MergedIn::Applied)
+        let keys: Vec<Copies<'_>> = keys.into_values().collect();
+
+        let next = self.end.clone().and_then(|end| position_after(end, self.range));
+        let mut merged = Merged { next, ..Merged::default() };
+        let mut doubts = self.doubts(part, &sources, &keys)?;
+        if !doubts.is_empty() && !self.evidence.borrow().has_scanned {
+            self.account_for_partition().await?;
+            doubts = self.doubts(part, &sources, &keys)?;
+        }
+        if self.shard.damaged_blocks(self.range) != self.blocks {
+            return Err(DAMAGE_CHANGED);
+        }
+        // Without the fence, a delayed ACCEPT could complete a majority with the lost record.
+        merged.needs_fence =
+            !doubts.is_empty() && self.path == Path::Unfenced { has_linearizable_keys: true };
+        let is_loss = |it: &Doubt| !it.shared_with.is_empty() || self.holders == [self.own];
+        let (mut losses, unshared): (Vec<Doubt>, Vec<Doubt>) =
+            doubts.into_iter().partition(is_loss);
+        losses.retain(|it| !self.recorded.covers(&it.range));
+        merged.unrecorded = losses;
+        if merged.needs_fence || !merged.unrecorded.is_empty() || self.only_checks {
+            return Ok(merged);
+        }
+        if !unshared.is_empty() {
+            tracing::warn!(
+                first = %part.first,
+                last = %part.last,
+                "an unreadable range may have contained writes that never reached a second disk"
+            );
+        }
+        self.store(&keys, &mut merged).await?;
+        drop(keys);
+        drop(self.topology);
+        Ok(merged)
     }
 
-    /// The readable records here of the keys that the page covers.
-    async fn ours(
-        &self,
-        range: TokenRange,
-        (first, after): &StreamPosition,
-    ) -> Result<BTreeMap<Key, Record>, Error> {
-        let end = self.next.as_ref();
-        let last = end.map_or(range.last, |(token, ..)| (*token).min(range.last));
+    fn is_in_part(&self, record: &RecordRef<'_>) -> bool {
+        let (first, after) = &self.position;
+        let compare = |token, namespace, key: &Vec<u8>| record.cmp_key(token, namespace, key);
+        (*first..=self.range.last).contains(&record.token)
+            && after
+                .as_ref()
+                .is_none_or(|(namespace, key)| compare(*first, *namespace, key).is_gt())
+            && self
+                .end
+                .as_ref()
+                .is_none_or(|(token, namespace, key)| compare(*token, *namespace, key).is_le())
+            && self.schema.get(record.namespace).is_some()
+    }
+
+    /// The own readable records of the part, and the own holes. Shortens the part if there are too many records.
+    async fn read_own(&mut self) -> Result<(Vec<Record>, Vec<Hole>)> {
+        let (first, after) = &self.position;
+        let range = TokenRange {
+            first: *first,
+            last: self.end.as_ref().map_or(self.range.last, |it| it.0),
+        };
         let after = after.as_ref().map(|(namespace, key)| (*namespace, key.as_slice()));
-        let range = TokenRange { first: *first, last };
-        let mut ours = BTreeMap::new();
         let request = ScanRequest { range, after, namespace: None, newer_than: Timestamp::ZERO };
-        self.shard
-            .scan_readable(&request, &mut |record| {
-                let is_within = end.is_none_or(|(token, namespace, key)| {
-                    record.cmp_key(*token, *namespace, key).is_le()
-                });
-                if is_within && self.schema.get(record.namespace).is_some() {
-                    ours.insert(key_of(record), record.to_owned());
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        let page = Holes(&self.shard)
+            .scan(&request, &mut |record, _| {
+                if self.is_in_part(record) {
+                    bytes += size_of::<Record>() + record.key.len() + record.value.len();
+                    records.push(record.to_owned());
                 }
-                is_within
+                bytes < OWN_BYTES_MAX
+                    && self.end.as_ref().is_none_or(|(token, namespace, key)| {
+                        record.cmp_key(*token, *namespace, key).is_lt()
+                    })
             })
             .await?;
-        Ok(ours)
+        if bytes >= OWN_BYTES_MAX {
+            self.end = records.last().map(|it| (it.token, it.namespace, it.key.clone()));
+        }
+        Ok((records, Hole::within(&page.holes, range)))
     }
 
-    /// For a key that the helper does not have: a record that deletes from it all that the helper has seen.
-    fn without_obsolete(&self, own: &Record) -> Option<Record> {
-        let has_seen = |dot: Dot| self.seen.contains(dot);
-        if own.kind == Kind::Siblings {
-            let state = KeyState::of_borrowed(own).ok()?;
-            if !state.siblings().iter().any(|sibling| has_seen(sibling.dot)) {
-                return None;
-            }
-            let mut nothing = KeyState::new();
-            nothing.fill(&self.seen.base());
-            let record = nothing.to_record(&own.as_ref());
-            return Some(Record { timestamp: own.timestamp, dot: own.dot, ..record });
+    /// Most dots without a voucher belong to readable records outside the hole.
+    async fn account_for_partition(&self) -> Result<()> {
+        let range = self.shard.partition_of(self.range.first).range(self.shard.partition_bits());
+        let request =
+            ScanRequest { range, after: None, namespace: None, newer_than: Timestamp::ZERO };
+        let mut account = |record: &RecordRef<'_>| {
+            rules::account_for(&mut self.evidence.borrow_mut().accounted, record);
+            true
+        };
+        self.shard.scan_readable(&request, &mut account).await?;
+        self.evidence.borrow_mut().has_scanned = true;
+        Ok(())
+    }
+
+    fn mode_of(&self, copies: &Copies<'_>) -> Mode {
+        let record = copies.records().next().expect("a source has the key");
+        match copies.records().any(|it| it.kind == Kind::Siblings) {
+            true => Mode::Siblings,
+            false => self.schema.get(record.namespace).expect("the key is in the part").mode,
         }
-        // Of two records with the same version the later one wins.
-        let is_obsolete = own.kind == Kind::Put && has_seen(own.dot);
-        is_obsolete.then(|| Record {
-            kind: Kind::Delete,
-            expiry_ms: 0,
-            value: Vec::new(),
-            ..own.clone()
+    }
+
+    /// The writes that the rebuild would take from other sources.
+    fn taken(&self, copies: &Copies<'_>) -> Result<Vec<(Timestamp, Dot)>> {
+        Ok(match (self.mode_of(copies), copies.choose()) {
+            (Mode::Siblings, _) => copies
+                .other_siblings()
+                .map_err(invalid)?
+                .siblings()
+                .iter()
+                .map(Sibling::version)
+                .collect(),
+            (_, Choice::Take(record)) => vec![record.version()],
+            _ => Vec::new(),
         })
     }
+
+    /// Where writes may be missing after the merge. `sources` begins with this shard.
+    fn doubts(
+        &self,
+        part: TokenRange,
+        sources: &[Source<'_>],
+        keys: &[Copies<'_>],
+    ) -> Result<Vec<Doubt>> {
+        if self.path == Path::Short {
+            return Ok(Vec::new());
+        }
+        let evidence = self.evidence.borrow();
+        let of = |owner: &Source<'_>| rules::doubts(part, owner, sources, &evidence.accounted);
+        let mut found = of(&Source { seen: &evidence.needed, ..sources[0] });
+        let amnesiacs: BTreeSet<NodeId> =
+            sources[1..].iter().filter(|it| it.has_amnesia).map(|it| it.node).collect();
+        if self.has_amnesia && !amnesiacs.is_empty() {
+            found.push(Doubt { range: part, shared_with: amnesiacs });
+        }
+        // The hole of another source matters if this shard may have lost the other copy, or takes a record from it.
+        let mut taken_at = vec![Ranges::default(); sources.len()];
+        for copies in keys {
+            let range = TokenRange { first: copies.token, last: copies.token };
+            for version in self.taken(copies)? {
+                copies.unvouched_holders(version).for_each(|at| taken_at[at].add(range));
+            }
+            if self.mode_of(copies) == Mode::Siblings {
+                let shared_with = copies.unsure_of_siblings(&copies.siblings().map_err(invalid)?);
+                found.extend((!shared_with.is_empty()).then_some(Doubt { range, shared_with }));
+            }
+        }
+        for (source, taken_at) in sources.iter().zip(taken_at).skip(1) {
+            for mut doubt in
+                of(source).into_iter().filter(|it| self.has_amnesia || taken_at.overlaps(&it.range))
+            {
+                doubt.shared_with.insert(source.node);
+                found.push(doubt);
+            }
+        }
+        Ok(found)
+    }
+
+    async fn store(&self, keys: &[Copies<'_>], merged: &mut Merged) -> Result<()> {
+        let (mut last, mut pending, mut idle_rounds) =
+            (Lsn::ZERO, keys.iter().collect::<Vec<_>>(), 0);
+        while !pending.is_empty() {
+            let count = pending.len();
+            for (at, copies) in std::mem::take(&mut pending).into_iter().enumerate() {
+                if at % RECORDS_AT_ONCE == RECORDS_AT_ONCE - 1 {
+                    self.runtime.yield_now().await;
+                }
+                let stored =
+                    match retry_while_busy(&self.runtime, async || self.store_key(copies).await)
+                        .await?
+                    {
+                        Register::Stored(stored) => stored,
+                        Register::LeftOut(stored) => {
+                            merged.has_left_out_records = true;
+                            stored
+                        }
+                        Register::Pending => {
+                            pending.push(copies);
+                            continue;
+                        }
+                    };
+                if let MergedIn::Applied(lsn) = stored {
+                    (last, merged.stored_count) = (last.max(lsn), merged.stored_count + 1);
+                }
+            }
+            idle_rounds = if pending.len() < count { 0 } else { idle_rounds + 1 };
+            if idle_rounds == IDLE_ROUNDS_MAX {
+                merged.needs_fence = true;
+                break;
+            }
+            if !pending.is_empty() {
+                self.runtime
+                    .sleep_until(self.runtime.now().after_nanos(4 * BUSY_PAUSE_NANOS))
+                    .await;
+            }
+        }
+        self.shard.wait_visible(last).await
+    }
+
+    async fn store_key(&self, copies: &Copies<'_>) -> Result<Register> {
+        let mode = self.mode_of(copies);
+        if self.is_needless_hint(copies)? {
+            return Ok(Register::Stored(MergedIn::Duplicate));
+        }
+        let stored = match (mode, copies.choose()) {
+            (Mode::Siblings, _) => {
+                let like = copies.records().next().expect("a source has the key");
+                let theirs = copies.other_siblings().map_err(invalid)?;
+                Holes(&self.shard)
+                    .restore_siblings(&like, &theirs, &|it| copies.is_obsolete(it))
+                    .await?
+            }
+            (_, Choice::Absent) => MergedIn::Duplicate,
+            (_, Choice::Keep(own)) => self.store_again(&own)?,
+            // Of two records with the same version, the later one wins.
+            (_, Choice::Delete(own)) => self.append(&RecordRef {
+                kind: Kind::Delete,
+                expiry_ms: 0,
+                value: Value::EMPTY,
+                ..own
+            })?,
+            (Mode::Lww, Choice::Take(record)) => self.append(&record)?,
+            (Mode::Linearizable, Choice::Take(record)) => {
+                return self.store_register(&record).await;
+            }
+        };
+        Ok(Register::Stored(stored))
+    }
+
+    /// Whether this is a fallback replica that has had nothing to do with the key, and all replicas have its writes.
+    fn is_needless_hint(&self, copies: &Copies<'_>) -> Result<bool> {
+        let [own, others @ ..] = &copies.copies[..] else { unreachable!("this shard is a source") };
+        if own.source.is_replica || own.record.is_some() {
+            return Ok(false);
+        }
+        let is_delivered = |(_, dot): &(Timestamp, Dot)| {
+            let have_it =
+                others.iter().filter(|it| it.source.is_replica && it.source.seen.contains(*dot));
+            !own.source.seen.contains(*dot) && have_it.count() == self.holders.len()
+        };
+        Ok(self.taken(copies)?.iter().all(is_delivered))
+    }
+
+    fn append(&self, record: &RecordRef<'_>) -> Result<MergedIn> {
+        self.shard.merge_again(record, self.runtime.wall()).map(MergedIn::Applied)
+    }
+
+    fn store_again(&self, own: &RecordRef<'_>) -> Result<MergedIn> {
+        match self.shard.is_in_damaged_block(own.token) {
+            true => self.append(own),
+            false => Ok(MergedIn::Duplicate),
+        }
+    }
+
+    /// Storing a record counts as accepting it, so no proposer with a promise of this replica may have overlooked it.
+    /// That holds above the promise, for a record that this replica had accepted before, and behind the fence.
+    async fn store_register(&self, record: &RecordRef<'_>) -> Result<Register> {
+        let (shard, RecordRef { token, namespace, key, .. }) = (&self.shard, *record);
+        let (own, is_latest) = match shard.get(token, namespace, key).await {
+            Err(Error::Corrupt { .. }) => (shard.get_readable(token, namespace, key).await?, false),
+            own => (own?, true),
+        };
+        let keep_own =
+            || own.as_ref().map_or(Ok(MergedIn::Duplicate), |it| self.store_again(&it.as_ref()));
+        // A tombstone with the same version replaces an expired value.
+        if own.as_ref().is_some_and(|it| it.as_ref().version() >= record.version()) {
+            return keep_own().map(Register::Stored);
+        }
+        let is_safe = match self.path {
+            _ if !self.holders.contains(&self.own) => true,
+            Path::Fenced => self.late.is_unpromised(token),
+            // Every own write has a voucher, so the lost record was no newer.
+            Path::Short | Path::Unfenced { .. } => !is_latest && shard.has_seen(token, record.dot),
+        };
+        let wall = self.runtime.wall();
+        let stored = match is_safe {
+            true => Some(self.late.merge_despite_promises(shard, record, wall)?),
+            false => self.late.merge(shard, record, wall)?,
+        };
+        Ok(match stored {
+            Some(lsn) => Register::Stored(MergedIn::Applied(lsn)),
+            None if is_latest => Register::LeftOut(keep_own()?),
+            None => Register::Pending,
+        })
+    }
+}
+
+fn invalid(error: InvalidState) -> Error {
+    Error::Invalid { what: format!("invalid replicated record: {error}") }
 }

@@ -62,7 +62,10 @@ impl PageReplicas {
             && (level.is_some() || request.is_part_of_quorum());
         let withheld = cx.watched.serving.withheld.readable_in(namespace);
         let counts_own = !requires_complete || has_caught_up(&cx.store, withheld.as_deref(), first);
-        if !counts_own && level.is_none() {
+        let may_revert = requires_complete
+            && namespace.mode == Mode::Linearizable
+            && cx.schema.may_revert(request.range);
+        if may_revert || (!counts_own && level.is_none()) {
             return None;
         }
         if let (Origin::Forward { from, .. }, Some(level)) = (&request.origin, level)

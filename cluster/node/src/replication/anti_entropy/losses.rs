@@ -1,0 +1,84 @@
+//! Stores the losses that a shard has found in the schema.
+//!
+//! Invariant: a range counts as recorded only once this node has adopted a schema with its loss. Until then its replica
+//! stays damaged or incomplete, so a restart finds the loss again.
+
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Instant, TokenRange};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::tables::Ranges;
+
+use crate::commands::change::MetadataChange;
+use crate::context::Context;
+use crate::metadata::namespaces::losses::Loss;
+use crate::replication::membership::consensus::Registers;
+use crate::timeouts::RENEWAL_RETRY_NANOS;
+
+/// The losses of one service of a shard.
+#[derive(Debug, Default)]
+pub(in crate::replication) struct LossRecorder {
+    /// At most one for each cause and state of acceptance.
+    pending: Vec<Loss>,
+    recorded: Ranges,
+    next_attempt: Instant,
+}
+
+impl LossRecorder {
+    /// `loss.epoch` is the present schema epoch.
+    pub(in crate::replication) fn report(&mut self, loss: Loss) {
+        let is_alike =
+            |it: &&mut Loss| (it.cause, it.is_accepted) == (loss.cause, loss.is_accepted);
+        match self.pending.iter_mut().find(is_alike) {
+            Some(pending) if loss.ranges.iter().all(|it| pending.ranges.covers(&it)) => {}
+            Some(pending) => pending.absorb(&loss),
+            None => self.pending.push(loss),
+        }
+    }
+
+    pub(in crate::replication) fn is_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    pub(in crate::replication) fn recorded(&self) -> &Ranges {
+        &self.recorded
+    }
+
+    /// A further loss in this range is a new one.
+    pub(in crate::replication) fn forget(&mut self, range: TokenRange) {
+        self.recorded.subtract(&range);
+    }
+
+    /// Returns whether a loss has been recorded since the last call.
+    #[inline]
+    pub(in crate::replication) fn turn<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        registers: &mut Registers,
+    ) -> bool {
+        self.is_pending() && self.submit(cx, registers)
+    }
+
+    #[cold]
+    fn submit<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        registers: &mut Registers,
+    ) -> bool {
+        let count = self.pending.len();
+        for loss in self.pending.extract_if(.., |it| cx.schema.has_recorded(it)) {
+            loss.ranges.iter().for_each(|range| self.recorded.add(range));
+        }
+        if cx.now >= self.next_attempt {
+            self.next_attempt = cx.now.after_nanos(RENEWAL_RETRY_NANOS);
+            for loss in &self.pending {
+                tracing::error!(
+                    cause = ?loss.cause,
+                    nodes = ?loss.nodes.iter().map(|it| it.0).collect::<Vec<_>>(),
+                    "acknowledged writes may be lost; recording the loss"
+                );
+                registers.submit(cx, MetadataChange::RecordLoss(loss.clone()));
+            }
+        }
+        self.pending.len() < count
+    }
+}

@@ -341,6 +341,48 @@ fn siblings_wait_for_all_nodes_after_crashes_before_format_5() {
     assert_eq!(events(&cluster, SIBLINGS).last().map(|it| &it.answer), Some(&Answer::NotStarted));
 }
 
+/// A node that joins during an outage cannot vote. Partitions moved to it nevertheless, so their linearizable keys did
+/// not survive a second failure. The join ends when the missing node returns or is removed.
+#[test]
+fn join_during_an_outage_takes_no_voter_from_linearizable_keys() {
+    let readable_without = |cluster: &mut SimCluster, node: u32| {
+        cluster.pause(node);
+        cluster.drive(6 * SECOND);
+        let before = events(cluster, REGISTERS).len();
+        let get = |key| PlannedCall { key, verb: Verb::Get, deadline_ms: 200, ..put(REGISTERS) };
+        cluster.begin_calls(0, (0..KEYS).map(get).collect());
+        wait(cluster, "the reads end", SimCluster::are_clients_idle);
+        cluster.resume(node);
+        let read = events(cluster, REGISTERS)[before..].iter().filter(|it| it.reading().is_some());
+        let keys: Vec<u32> = read.map(|it| it.key).collect();
+        cluster.drive(3 * SECOND);
+        keys
+    };
+    for (seed, is_replaced) in [(0, false), (1, true)] {
+        let options =
+            ClusterOptions { spares: 1, partition_bits: 5, ..options(seed, 5, REGISTERS) };
+        let mut cluster = start(&options);
+        write(&mut cluster, 0, 0..KEYS, put(REGISTERS));
+        cluster.crash(4);
+        let before = readable_without(&mut cluster, 3);
+        assert!(before.len() > 10, "{before:?}");
+        cluster.resume_clients();
+        cluster.join_next();
+        wait(&mut cluster, "the node joins", |it| it.member_numbers().len() == 6);
+        cluster.drive(15 * SECOND);
+        assert_eq!(readable_without(&mut cluster, 3), before);
+        match is_replaced {
+            true => cluster.replace(4),
+            false => cluster.start(4),
+        }
+        wait(&mut cluster, "the moves end", |it| {
+            let count = 6 - usize::from(is_replaced);
+            it.map().is_some_and(|map| map.is_settled() && map.members.len() == count)
+        });
+        check(&mut cluster, options);
+    }
+}
+
 /// A new data directory votes only when all members have replied to it. Partitions moved to such a node although
 /// another joining node had failed, and their linearizable keys then depended on both remaining replicas.
 #[test]

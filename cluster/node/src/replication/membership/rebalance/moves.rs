@@ -29,6 +29,7 @@ use annulus_engine::model::{Instant, PartitionId};
 use annulus_engine::runtime::Runtime;
 
 use crate::commands::change::SchemaChange;
+use crate::commands::loss::linearizable_groups;
 use crate::context::Context;
 use crate::context::links::Lane;
 use crate::context::mesh::{Message, MovesReport};
@@ -293,18 +294,21 @@ impl Moves {
         // A replica with a gap may be unable to vote or to write siblings, so requests must not depend on it yet.
         // Closing a gap requires replies from all members, and a move must not wait for one that is down.
         // It also requires the writes that a force-removed member reports, which are never fetched from there.
-        let awaits_gaps = gossip.are_all_alive(&cx.network)
-            && map.members.iter().all(|member| member.state != MemberState::Dead);
-        // From the stage `both` on, linearizable keys need the vote of a new replica. If it got there with a gap, a
-        // node that joins and fails next would keep it from voting. Waiting for a joining node delays no change that
-        // could end without that node.
-        let awaits_vote = map.members.iter().all(|member| match member.state {
-            MemberState::Joining => true,
-            MemberState::Up | MemberState::Leaving => {
-                member.info.id == topology.own() || cx.network.peers.is_linked(member.info.id)
-            }
-            MemberState::Dead => false,
+        let is_removing = map.members.iter().any(|member| member.state == MemberState::Dead);
+        let awaits_gaps = gossip.are_all_alive(&cx.network) && !is_removing;
+        // From the stage `both` on, linearizable keys need the vote of a new replica, which requires replies from all
+        // members. While one is down, their partitions therefore keep their voters, and only the others move. A forced
+        // removal does not wait, because it ends only with its moves.
+        let is_any_down = map.members.iter().any(|member| {
+            member.state != MemberState::Joining
+                && member.info.id != topology.own()
+                && !cx.network.peers.is_linked(member.info.id)
         });
+        let linearizable = linearizable_groups(&cx.schema);
+        let awaits_vote = |partition: PartitionId| {
+            !is_removing
+                && (!is_any_down || linearizable.contains(&partition.placement_group(bits)))
+        };
         // A member whose log has no room cannot advance its clock, so it closes no gap either. Like one that is down, it
         // delays only the partitions that stay on it: their linearizable keys would lack two votes.
         let full = full_nodes(gossip);
@@ -334,7 +338,8 @@ impl Moves {
                         cx.store.seen(partition).is_empty() && !cx.store.is_busy(partition);
                     let lacks_vote = !cx.store.is_founded(partition);
                     old.is_empty()
-                        || (is_empty && !(awaits_vote && lacks_vote && may_wait(partition)))
+                        || (is_empty
+                            && !(lacks_vote && awaits_vote(partition) && may_wait(partition)))
                 }
                 (Stage::Both, Some(_)) => is_complete(partition),
                 // A remaining replica lists what is not ready: see `reports::invert_remaining`.

@@ -6,6 +6,7 @@
 //! neither: the wall clock has stepped since it was right   ->  it is wrong, and the time runs on steadily
 //!          it has not                                      ->  it is right
 //! there are no other nodes, or none replies since a start  ->  a step is followed once it has lasted
+//! it was trusted alone, and the first reply disagrees      ->  it is wrong
 //! ```
 //!
 //! Invariant: an unchecked reading of the wall clock never becomes the node's time. So a step of any size
@@ -14,6 +15,10 @@
 //! readings from after a step confirm it: the other clock may have been wrong for a moment too. A start
 //! counts as a step: the clock is unknown until other nodes have replied, or none does. Compare
 //! Marzullo's agreement of intervals (RFC 5905, 11.2.1). Pure.
+//!
+//! The steady clock can be wrong too: it stands still while a virtual machine is paused, and the earlier readings then
+//! still seem to agree. Another node's clock that begins to disagree is therefore a *dissent*, until a later reading of
+//! any node confirms this node's time.
 
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::model::{ClockState, HostClocks, Instant, WallMicros};
@@ -83,7 +88,11 @@ pub struct ClockMonitor {
     /// Since when the wall clock differs from `held`.
     stepped: Option<u64>,
     is_known: bool,
+    /// Another node's clock has agreed with `held` since the start, or there was no other node.
+    is_confirmed: bool,
     readings: Vec<PeerReading>,
+    /// For each node whose clock disagrees with `held`, the first reading that did.
+    dissents: Vec<PeerReading>,
     /// Wall and steady time of the last probes.
     probes: [(u64, u64); PROBES_MAX],
     questions: usize,
@@ -101,7 +110,9 @@ impl ClockMonitor {
             begun: host.steady_us,
             stepped: None,
             is_known: false,
+            is_confirmed: false,
             readings: Vec::new(),
+            dissents: Vec::new(),
             probes: [(0, 0); PROBES_MAX],
             questions: 0,
         }
@@ -128,7 +139,53 @@ impl ClockMonitor {
         if self.readings.len() >= WORDS_MAX {
             self.readings.remove(0);
         }
-        self.readings.push(PeerReading { node, offset, error: taken / 2, at: host.steady_us });
+        let reading = PeerReading { node, offset, error: taken / 2, at: host.steady_us };
+        self.readings.push(reading);
+        match reading.is_near(self.held) {
+            true => self.dissents.retain(|it| it.node != node),
+            false => self.note_dissent(reading),
+        }
+    }
+
+    /// Records a probe that another node has sent at this wall time. After a pause, these arrive before any reply.
+    #[doc(hidden)]
+    pub fn probed(&mut self, node: NodeId, sent_wall_us: u64, host: HostClocks) {
+        let offset = sent_wall_us.cast_signed().wrapping_sub(host.steady_us.cast_signed());
+        let reading = PeerReading { node, offset, error: 0, at: host.steady_us };
+        // The probe may have been delayed, so it shows only a clock that is ahead.
+        if offset > self.held && !reading.is_near(self.held) {
+            self.note_dissent(reading);
+        }
+    }
+
+    fn note_dissent(&mut self, reading: PeerReading) {
+        if self.dissents.iter().any(|it| it.node == reading.node && it.is_near(reading.offset)) {
+            return;
+        }
+        self.dissents.retain(|it| it.node != reading.node);
+        if self.dissents.len() >= WORDS_MAX {
+            self.dissents.remove(0);
+        }
+        self.dissents.push(reading);
+    }
+
+    /// How far the clock of a credible node is ahead of this node's time, in microseconds, if it disagrees and no later
+    /// reading agrees.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn dissent_us(&self, is_credible: impl Fn(NodeId) -> bool) -> Option<i64> {
+        let agreeing = self.readings.iter().filter(|it| it.is_near(self.held));
+        let confirmed_at = agreeing.map(|it| it.at.saturating_sub(2 * it.error)).max();
+        let is_open = |it: &&PeerReading| confirmed_at.is_none_or(|at| at < it.at);
+        let dissent = self.dissents.iter().filter(is_open).find(|it| is_credible(it.node))?;
+        Some(dissent.offset.saturating_sub(self.held))
+    }
+
+    /// Whether another node's clock has agreed with this node's time since the start, or there was no other node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_confirmed(&self) -> bool {
+        self.is_confirmed
     }
 
     /// How far the clock of a node is ahead of this node's time, in microseconds, if known.
@@ -157,10 +214,17 @@ impl ClockMonitor {
         let has_stepped = own.abs_diff(self.held) > CLOCK_OFFSET_MAX_US;
         self.stepped = has_stepped.then(|| self.stepped.unwrap_or(now));
         let stepped_for = self.stepped.map(|since| now.saturating_sub(since));
+        if !self.is_confirmed && self.readings.iter().all(|it| !it.is_near(self.held)) {
+            self.is_known &= self.readings.is_empty();
+        }
         let state = match others {
             0 => self.assess_alone(own, stepped_for),
             _ => self.assess_with_peers(now, own, others, stepped_for),
         };
+        let held = self.held;
+        self.is_confirmed |=
+            self.is_known && (others == 0 || self.readings.iter().any(|it| it.is_near(held)));
+        self.dissents.retain(|it| is_member(it.node) && !it.is_near(held));
         ClockAssessment { offset_us: self.held, state, is_known: self.is_known }
     }
 

@@ -58,4 +58,6 @@ pub enum SafetyRule {
     ServeEarlierArrivals,
     /// Queued writes succeed with the first one only if that was applied by the proposal which includes them.
     MatchProposal,
+    /// A linearizable TTL starts and ends by the clocks of a majority.
+    CompareClocks,
 }

@@ -285,3 +285,43 @@ fn single_node_stays_monotonic_and_follows_a_lasting_step() {
         assert_eq!(world.furthest, step.unsigned_abs());
     }
 }
+
+#[test]
+fn clock_trusted_alone_is_wrong_if_the_first_reply_disagrees() {
+    for step in steps() {
+        let mut world = World::new(&[0, 0, step]);
+        world.is_up = vec![true, true, false];
+        world.pass(7 * SECOND);
+        assert_eq!(world.seen, [ClockState::Right; 3]);
+        assert!(world.monitors[0].is_confirmed() && !world.monitors[2].is_confirmed());
+        world.is_up = vec![true, false, true];
+        world.pass(SECOND);
+        assert_eq!(world.seen[0], ClockState::Right);
+        assert!(matches!(world.seen[2], ClockState::Off(_)), "{step}: {:?}", world.seen);
+        let host = world.host(2);
+        assert!(!world.monitors[2].assess(host, 2, |_| true).is_known);
+    }
+}
+
+#[test]
+fn dissent_lasts_until_a_later_reading_agrees() {
+    let mut world = World::new(&[0; 3]);
+    world.pass(5 * SECOND);
+    let dissent_s = |world: &World| world.monitors[0].dissent_us(|_| true).map(|it| it / 1_000_000);
+    // A delayed probe shows nothing.
+    let host = world.host(0);
+    world.monitors[0].probed(NodeId(1), host.wall.0 - 3 * SECOND, host);
+    assert_eq!(dissent_s(&world), None);
+    // This is also what a node sees whose clocks have stood still.
+    world.ahead[1] = 12_500_000;
+    let sent = world.host(1).wall.0;
+    world.monitors[0].probed(NodeId(1), sent, host);
+    assert_eq!(dissent_s(&world), Some(12));
+    world.probe(0, 1);
+    world.assess();
+    assert_eq!((world.seen[0], dissent_s(&world)), (ClockState::Right, Some(12)));
+    assert_eq!(world.monitors[0].dissent_us(|node| node != NodeId(1)), None);
+    world.probe(0, 2);
+    world.probe(0, 1);
+    assert_eq!(dissent_s(&world), None);
+}

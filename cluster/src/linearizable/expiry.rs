@@ -2,12 +2,13 @@
 //!
 //! A clock alone must not end a value. A renewal that is on one disk could still be chosen afterwards, and a replica with
 //! a slower clock would return the value again. The first operation that finds a value expired therefore proposes its
-//! [deletion](super::value::expired) under a new ballot, and replies when that is chosen.
+//! [deletion](super::value::expired) under a new ballot, and replies when that is chosen. It does so only if the clocks
+//! of a majority have reached the expiry time (`proposer/clocks.rs`).
 //!
 //! That is unnecessary for a value that expired before the replica's [`Horizon`], which compaction may also purge:
 //!
-//! - A write that depends on the value drew its ballot before its proposer's clock reached the expiry time. The replica
-//!   has all writes with such ballots, so it would no longer hold the value if there were one.
+//! - A write that depends on the value drew its ballot at most two seconds after the expiry time, by its proposer's
+//!   clock. The replica has all writes with such ballots, so it would no longer hold the value if there were one.
 //! - All other clocks have passed the expiry time too, unless they are a whole period of the horizon behind.
 //!
 //! Invariant: a value is reported as expired only if its deletion is chosen, or it expired before the horizon.

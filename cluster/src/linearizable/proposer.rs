@@ -13,7 +13,7 @@
 //!
 //! `step.rs` defines input and output, `vote.rs` counts the replies, `evaluate.rs` decides what follows
 //! from them, and `nothing_new.rs` handles the replies of replicas that have not read the key. `sharing.rs` lets a round
-//! serve several operations.
+//! serve several operations, and `clocks.rs` compares the clocks of the replicas.
 //!
 //! Invariant: an operation ends once, unless the caller resumes it instead of reporting the end. It ends
 //! as not started only if no ACCEPT with its write was ever sent; if one was sent and overruled, it
@@ -24,6 +24,7 @@
 //! the write is proposed, again if necessary. Operations on one key are queued at their proposer; the
 //! caller keeps the queue, draws versions, reads and appends.
 
+pub(crate) mod clocks;
 mod evaluate;
 mod nothing_new;
 mod sharing;
@@ -40,6 +41,7 @@ use crate::member::NodeId;
 use crate::member::majority;
 use crate::message::Want;
 use annulus_engine::model::rng::Rng;
+use clocks::ClockRange;
 pub use step::{Ended, Expect, Goal, Step};
 
 /// Upper bound of the first random pause after a conflict, in nanoseconds; each further one doubles it.
@@ -83,12 +85,14 @@ struct Voter {
     is_spare: bool,
     /// Its entry in `memories` belongs to its latest reply. Otherwise its record remembers no write.
     remembers: bool,
+    /// Its clock when it promised the ballot of the latest round.
+    clock: Option<ClockRange>,
 }
 
 impl Voter {
     /// Awaits its reply, and returns the step that requests it.
     fn request(&mut self, me: NodeId, ballot: Timestamp, want: Want) -> Step {
-        self.vote = Vote::Silent;
+        (self.vote, self.clock) = (Vote::Silent, None);
         // The local record is as cheap as its head.
         let want = if self.node == me { Want::Full } else { want };
         Step::Ask { to: self.node, ballot, want }
@@ -191,7 +195,8 @@ pub struct KeyOp {
     want_whole: bool,
     answered: u8,
     expiry: ExpiryView,
-    /// When it last evaluated the key's record.
+    clocks: clocks::Clocks,
+    /// The time at which it last evaluated the key's record. It precedes the own clock while an expiry lacks a majority.
     evaluated_at: WallMicros,
     chosen_at: Option<NodeId>,
     expiring: Expiring,
@@ -271,6 +276,7 @@ impl KeyOp {
             want_whole: matches!(goal, Goal::Mend(_)),
             answered: 0,
             expiry: ExpiryView::default(),
+            clocks: clocks::Clocks::default(),
             evaluated_at: WallMicros(0),
             chosen_at: None,
             expiring: Expiring::No,
@@ -299,6 +305,7 @@ impl KeyOp {
                         groups: 1 << group,
                         is_spare: false,
                         remembers: false,
+                        clock: None,
                     }),
                 }
             }
@@ -560,10 +567,12 @@ impl KeyOp {
                 self.continue_write(moment, self.sent, self.base, out)
             }
             (Phase::Waiting, Goal::Write(..)) => {
-                // ASK is needed if the condition seems to be false, if the write was made before, or if
-                // more than a majority must have the write.
+                // ASK is needed if the condition seems to be false, if the write was made before, if
+                // more than a majority must have the write, or if the condition depends on an expiry.
+                let is_blind = matches!(self.goal, Goal::Write(Expect::Always, _));
                 let is_usable = |kept: &&Kept| {
                     self.sizes().all(|size| self.needed <= majority(size))
+                        && (is_blind || !kept.head.is_expired(moment.wall))
                         && self.goal.may_replace(Some(&kept.head), &kept.memory, moment.wall)
                 };
                 if let Some(kept) = kept.filter(is_usable) {
@@ -765,6 +774,7 @@ impl KeyOp {
             Phase::Preparing { version, patience: Some(until), .. } if until <= moment.now => {
                 match version.0 {
                     Timestamp::ZERO => self.settle(out),
+                    _ if self.awaits_clocks() => self.evaluate(moment, out),
                     _ => self.back_off(moment, out),
                 }
             }
@@ -789,6 +799,7 @@ impl KeyOp {
 
     fn send_requests(&mut self, version: Version, want: Want, out: &mut Vec<Step>) {
         self.phase = Phase::Preparing { version, want, patience: None, hedge_at: None };
+        self.forget_clocks();
         for voter in &mut self.voters {
             voter.is_spare = false;
             out.push(voter.request(self.me, version.0, want));

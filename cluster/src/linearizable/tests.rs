@@ -196,6 +196,25 @@ fn expiry_is_one_irreversible_step() {
     assert!(violations(Broken::Expiry, SEEDS).next().is_some(), "the stored expiry is not missed");
 }
 
+#[test]
+fn one_wrong_clock_ends_no_ttl_early() {
+    let count = |broken, error_us, seeds: u64| {
+        (0..seeds).fold((0, 0), |(all, early), seed| {
+            let mut world = World::new(seed, broken);
+            (world.has_ttls, world.repeats) = (true, seed.is_multiple_of(2));
+            world.wrong_clock_us = Some(error_us);
+            let (is_linearizable, world) = run_to_end(world);
+            assert!(is_linearizable || broken != Broken::Nothing, "seed {seed}, {error_us} us");
+            (all + world.ttl_proposals, early + world.early_ttl_proposals)
+        })
+    };
+    for error_us in [-2_500, -1_200, 1_200, 500_000] {
+        let (all, early) = count(Broken::Nothing, error_us, SEEDS / 12);
+        assert!(all > 100 && early == 0, "{early} of {all} with {error_us} us");
+        assert!(count(Broken::Clocks, error_us, SEEDS / 12).1 > 0, "{error_us} us");
+    }
+}
+
 /// A replica promises a high ballot, restarts, and is asked for a lower one.
 #[test]
 fn promise_survives_a_restart_through_the_ceiling() {

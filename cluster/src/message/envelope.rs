@@ -11,12 +11,16 @@
 //! 128 plus the number of splits, which is no kind of message.
 //!
 //! From format version 5, the byte 47 and the version of the sender's [basis](crate::anti_entropy::Basis) (16) may
-//! precede the message of a read.
+//! precede the message of a read. From format version 6, the byte 63 and the sender's wall time (8) precede a promise
+//! for linearizable keys.
+
+use annulus_engine::model::WallMicros;
 
 use super::PeerMessage;
 
 const SPLIT: u8 = 0x80;
 const BASIS: u8 = 47;
+const CLOCK: u8 = 63;
 
 /// What to do with a message whose sender has split the partitions a different number of times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,16 +51,36 @@ pub fn open(envelope: &[u8]) -> (u32, &[u8]) {
 #[inline]
 #[must_use]
 pub fn open_with_basis(envelope: &[u8]) -> (u32, Option<u128>, &[u8]) {
+    let (splits, basis, _, message) = open_all(envelope);
+    (splits, basis, message)
+}
+
+/// The same, with the sender's clock.
+#[doc(hidden)]
+#[inline]
+#[must_use]
+pub fn open_all(envelope: &[u8]) -> (u32, Option<u128>, Option<WallMicros>, &[u8]) {
     let (splits, rest) = match envelope {
         [mark, rest @ ..] if mark & SPLIT != 0 => (u32::from(mark & !SPLIT), rest),
         rest => (0, rest),
     };
-    if let [BASIS, rest @ ..] = rest
-        && let Some((version, message)) = rest.split_first_chunk()
-    {
-        return (splits, Some(u128::from_le_bytes(*version)), message);
+    match rest {
+        [BASIS, rest @ ..] if let Some((version, message)) = rest.split_first_chunk() => {
+            (splits, Some(u128::from_le_bytes(*version)), None, message)
+        }
+        [CLOCK, rest @ ..] if let Some((wall, message)) = rest.split_first_chunk() => {
+            (splits, None, Some(WallMicros(u64::from_le_bytes(*wall))), message)
+        }
+        _ => (splits, None, None, rest),
     }
-    (splits, None, rest)
+}
+
+/// Appends the sender's clock. The message follows.
+#[doc(hidden)]
+#[inline]
+pub fn put_clock(out: &mut Vec<u8>, wall: WallMicros) {
+    out.push(CLOCK);
+    out.extend_from_slice(&wall.0.to_le_bytes());
 }
 
 /// Appends the version of a basis. The message follows.
@@ -110,6 +134,16 @@ mod tests {
             assert_eq!(PeerMessage::decode(message), Ok(PeerMessage::Room { is_left: true }));
         }
         assert_eq!(open(&[]), (0, &[][..]));
+    }
+
+    #[test]
+    fn envelope_carries_the_senders_clock() {
+        let mut envelope = vec![mark(2).unwrap()];
+        put_clock(&mut envelope, WallMicros(0x0102));
+        assert_eq!(envelope, [130, 63, 2, 1, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(open_all(&envelope[..9]), (2, None, None, &envelope[1..9]));
+        envelope.push(37);
+        assert_eq!(open_all(&envelope), (2, None, Some(WallMicros(0x0102)), &[37][..]));
     }
 
     #[test]

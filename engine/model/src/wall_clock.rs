@@ -49,6 +49,9 @@ pub struct NodeClock {
     state: AtomicI64,
     /// The first offset that was known and checked; [`UNKNOWN`] until then.
     first_offset_us: AtomicI64,
+    /// See [`NodeClock::set_support`].
+    is_confirmed: AtomicBool,
+    dissent_us: AtomicI64,
 }
 
 const UNKNOWN: i64 = i64::MIN;
@@ -63,6 +66,8 @@ impl NodeClock {
             is_known: AtomicBool::new(false),
             state: AtomicI64::new(UNKNOWN),
             first_offset_us: AtomicI64::new(UNKNOWN),
+            is_confirmed: AtomicBool::new(state == ClockState::Right),
+            dissent_us: AtomicI64::new(0),
         };
         clock.set(host.offset_us(), state, state == ClockState::Right);
         clock
@@ -89,6 +94,32 @@ impl NodeClock {
     pub fn doubt(&self) {
         self.first_offset_us.store(UNKNOWN, Ordering::Relaxed);
         self.set(self.offset_us.load(Ordering::Relaxed), ClockState::Unknown, false);
+        self.set_support(false, None);
+    }
+
+    /// Sets whether another node's clock has agreed with this one since the start, and how many microseconds the clock
+    /// of a node is ahead that has disagreed since the last agreement.
+    #[doc(hidden)]
+    pub fn set_support(&self, is_confirmed: bool, dissent_us: Option<i64>) {
+        self.dissent_us.store(dissent_us.unwrap_or(0), Ordering::Relaxed);
+        // Release: a reader that sees `is_confirmed` also sees the offset.
+        self.is_confirmed.store(is_confirmed, Ordering::Release);
+    }
+
+    /// See [`NodeClock::set_support`].
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_confirmed(&self) -> bool {
+        self.is_confirmed.load(Ordering::Acquire)
+    }
+
+    /// See [`NodeClock::set_support`].
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn dissent_us(&self) -> Option<i64> {
+        Some(self.dissent_us.load(Ordering::Relaxed)).filter(|it| *it != 0)
     }
 
     /// Wall time at this reading of the host's monotonic clock.

@@ -4,7 +4,7 @@
 
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Dot, Instant, Pieces, Timestamp, Token, Value};
+use annulus_engine::model::{Dot, Instant, Pieces, Timestamp, Token, Value, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::fields::Version;
@@ -43,6 +43,8 @@ pub(crate) struct Sender {
     pub(crate) splits: u32,
     /// The version of the basis with which it has read the same keys itself.
     pub(crate) basis: Option<u128>,
+    /// Its clock, if its message is a promise.
+    pub(crate) clock: Option<WallMicros>,
     /// Whether its message may wait in `early.rs`.
     pub(crate) may_wait: bool,
 }
@@ -243,6 +245,8 @@ pub(crate) struct StoredValue<'a> {
     pub(crate) value: Option<Value<'a>>,
     /// In milliseconds since 2024-01-01; 0 is never.
     pub(crate) expiry_ms: u64,
+    /// The TTL that ends at that time, if a change has just started it; otherwise 0.
+    pub(crate) ttl_ms: u64,
 }
 
 /// Delivers answers. The services use this trait, so that they do not depend on the connections.

@@ -1,27 +1,64 @@
-//! Advances the time up to which the expiries of linearizable values are final on this shard.
+//! What this shard knows about the clocks that decide linearizable expiries, and the time up to which those are final.
 //!
 //! Invariant: compaction keeps every linearizable value that expires after that time, because a missing record is reported
 //! without a ballot. `annulus_cluster::linearizable::expiry` explains the rules.
 
 use annulus_cluster::anti_entropy::Tracking;
+use annulus_cluster::internal::ClockRange;
 use annulus_cluster::linearizable::expiry::ExpiryView;
 use annulus_engine::disk::Disk;
+use annulus_engine::model::WallMicros;
 use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
+use crate::lifecycle::SafetyRule;
 use crate::metadata::namespaces::Mode;
 
 /// The period of the horizon in microseconds: 20 times the clock offset at which a node refuses writes.
 const PERIOD_US: u64 = 10_000_000;
 /// The same for a single node, which need not allow for other clocks.
 const SINGLE_PERIOD_US: u64 = 250_000;
+/// The format version from which on promises carry the clock of their replica.
+const PROMISE_CLOCK_LEVEL: u16 = 6;
 
 impl<D: Disk, R: Runtime> Context<D, R> {
     /// Applies only to records that are read after this call.
     #[inline]
     pub(crate) fn expiry_view(&self) -> ExpiryView {
-        let is_clock_unchecked = self.runtime.node_clock().is_some_and(|clock| !clock.is_known());
+        // A clock that was trusted alone is unchecked again from the first contact.
+        let is_clock_unchecked = self.runtime.node_clock().is_some_and(|clock| {
+            !clock.is_known()
+                || (!clock.is_confirmed()
+                    && self.network.peers.linked().next().is_some()
+                    && self.services.obeys(SafetyRule::CompareClocks))
+        });
         ExpiryView { horizon: self.expiry_horizon.time(), is_clock_unchecked }
+    }
+
+    /// The clock that this replica sends with a promise.
+    #[inline]
+    pub(crate) fn clock_for_promise(&self) -> Option<WallMicros> {
+        (self.schema.level() >= PROMISE_CLOCK_LEVEL).then_some(self.wall)
+    }
+
+    /// The clock of a replica that has sent this one with its promise. If it has sent none, only a dissent is known.
+    #[inline]
+    pub(crate) fn clock_of_promise(&self, sent: Option<WallMicros>) -> ClockRange {
+        let own = ClockRange::at(self.wall);
+        match sent {
+            _ if !self.services.obeys(SafetyRule::CompareClocks) => own,
+            Some(wall) => ClockRange::at(wall),
+            None => match self.dissent_us() {
+                None => own,
+                Some(..0) => ClockRange { earliest: WallMicros(0), ..own },
+                Some(0..) => ClockRange { latest: ClockRange::UNBOUNDED, ..own },
+            },
+        }
+    }
+
+    #[inline]
+    fn dissent_us(&self) -> Option<i64> {
+        self.runtime.node_clock()?.dissent_us()
     }
 
     /// Call it before purge floors are set, because they may cover the values of a new namespace.
@@ -37,7 +74,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             horizon.advance(moment, last, SINGLE_PERIOD_US, |time| {
                 self.store.complete_up_to(self.wall) >= time
             });
-        } else if !self.expiry_view().is_clock_unchecked {
+        } else if !self.expiry_view().is_clock_unchecked && self.dissent_us().is_none() {
             horizon.advance(moment, last, PERIOD_US, |time| {
                 let mut held = topology.partitions().filter(|it| tracking.is_holder(*it));
                 held.all(|partition| self.as_of(tracking, partition) >= time)

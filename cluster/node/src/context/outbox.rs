@@ -6,6 +6,7 @@
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::PeerMessage;
 use annulus_cluster::message::envelope;
+use annulus_engine::model::WallMicros;
 
 use crate::context::links::Lane;
 
@@ -51,6 +52,22 @@ impl Outbox {
         self.post_with(to, Lane::Foreground, |buffer| {
             if let Some(basis) = basis {
                 envelope::put_basis(buffer, basis);
+            }
+            write(buffer);
+        });
+    }
+
+    /// Adds the promise that `write` appends to the buffer, behind the clock of this node.
+    #[inline]
+    pub(crate) fn post_promise(
+        &mut self,
+        to: PeerShard,
+        clock: Option<WallMicros>,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
+        self.post_with(to, Lane::Foreground, |buffer| {
+            if let Some(clock) = clock {
+                envelope::put_clock(buffer, clock);
             }
             write(buffer);
         });

@@ -7,7 +7,8 @@
 //!                             -> else a change (change.rs): it reads the key, or goes to the key's queue
 //!                                (route.rs, message.rs, queue.rs)
 //! ```
-//! `step.rs` has the state of an operation and `operation.rs` its reads and writes. `connection.rs` has the commands
+//! `step.rs` has the state of an operation, `operation.rs` its reads and writes, and `ttl.rs` their TTLs.
+//! `connection.rs` has the commands
 //! that need no key, `transaction.rs` plans EXEC, `watch.rs` compares watched keys, `database.rs` has the commands on
 //! whole databases, `walk.rs` their pages, `ports.rs` the other nodes' ports,
 //! `cluster.rs` what clients of clusters ask, `info.rs` INFO, `slowlog.rs` SLOWLOG, `output.rs` the memory for replies,
@@ -57,6 +58,7 @@ mod table;
 mod tracking;
 pub(crate) mod transaction;
 mod transfer;
+mod ttl;
 mod turns;
 pub(crate) mod walk;
 mod watch;

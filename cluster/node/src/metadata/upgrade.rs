@@ -21,7 +21,7 @@ use annulus_net::wire::Versions;
 /// | 3 | truncated namespaces, whose earlier IDs are in the schema; one progress report per node; `Settings` without a schema; joins with any shard count; placement version 2; peer addresses longer than 255 bytes; quotas; exclusive placement groups; ordered items; change feeds |
 /// | 4 | deadlines in forwarded writes; forced removals and topology settings in the schema; the start of a full copy in its cursor; tombstone sizes in quota reports; conditions on absent Redis keys; whole Redis transactions; handovers at clean stops; batches of writes and reads; several peer messages in one frame; schema deltas; bundled heartbeats |
 /// | 5 | block entries in version vectors; the first sequence of a data directory in announcements; feeds of linearizable namespaces |
-/// | 6 | rebuilds from damaged replicas; recorded losses in the schema |
+/// | 6 | rebuilds from damaged replicas; recorded losses in the schema; clocks in the promises for linearizable keys |
 pub const LEVELS: Versions = Versions { lowest: 1, highest: 6 };
 /// The level from which on there may be users, and the cluster has a secret.
 pub const USERS_LEVEL: u16 = 2;

@@ -76,7 +76,7 @@ impl Replication {
         may_wait: bool,
         clients: &mut impl Responder,
     ) -> Option<u64> {
-        let (splits, basis, bytes) = envelope::open_with_basis(envelope);
+        let (splits, basis, clock, bytes) = envelope::open_all(envelope);
         let malformed = |error| refuse_malformed(cx, from, error);
         let (batch, single);
         let incoming = if let Some(decoded) = BatchMessage::decode(bytes) {
@@ -94,7 +94,7 @@ impl Replication {
             let (prefix, bytes) = prefixed.map_err(malformed).ok()?;
             self.rebuild_message(
                 cx,
-                Sender { from, boot_epoch, splits, basis, may_wait },
+                Sender { from, boot_epoch, splits, basis, clock, may_wait },
                 prefix,
                 bytes,
             );
@@ -103,7 +103,7 @@ impl Replication {
             single = PeerMessage::decode(bytes).map_err(malformed).ok()?;
             Incoming::One(&single)
         };
-        let sender = Sender { from, boot_epoch, splits, basis, may_wait };
+        let sender = Sender { from, boot_epoch, splits, basis, clock, may_wait };
         match (self.admit_peer(cx, sender, incoming), incoming) {
             (PeerVerdict::Wait(nanos), _) => return Some(nanos),
             (PeerVerdict::Drop, _) => {}
@@ -118,7 +118,7 @@ impl Replication {
                 BatchMessage::KeyPrepares(prepares) => {
                     self.keys.handle_prepares(cx, &self.replica, sender, prepares)
                 }
-                BatchMessage::KeyPromises(reply) => self.keys.promised(cx, from.node, reply),
+                BatchMessage::KeyPromises(reply) => self.keys.promised(cx, sender, reply),
                 BatchMessage::KeyAccepts(accepts) => self.keys.handle_accepts(cx, from, accepts),
                 BatchMessage::Digests(request) => self.replica.read_digests(cx, sender, request),
                 BatchMessage::DigestsDone(reply) => match WriteId::decode(reply.id) {
@@ -184,9 +184,13 @@ impl Replication {
                 self.keys.handle_request(cx, &self.replica, sender, id, epoch, &query);
             }
             PeerMessage::KeySaid { id, ballot, result: KeyResult::NOTHING_NEW } => {
+                self.keys.note_clock(cx, sender, id, ballot);
                 self.keys.handle_nothing_new(cx, &self.replica, from.node, id, ballot);
             }
             PeerMessage::KeySaid { id, ballot, ref result } => {
+                if matches!(result, KeyResult::Shown { .. }) {
+                    self.keys.note_clock(cx, sender, id, ballot);
+                }
                 self.keys.handle_reply(cx, from.node, id, ballot, result);
             }
             PeerMessage::KeyAccept { id, epoch, until, record } => {

@@ -9,6 +9,7 @@
 use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_net::wire::fields::OnceId;
 
+use super::clocks::Verdict;
 use super::{
     Ended, Expect, Expiring, Fencing, Goal, KeyOp, Phase, Proposal, STRAGGLER_WAIT_NANOS, Step,
     Vote,
@@ -158,21 +159,30 @@ impl KeyOp {
     /// A majority, this replica among it, has promised the ballot.
     fn promised(&mut self, moment: Moment, version: Version, want: Want, out: &mut Vec<Step>) {
         let Some((from, &accepted, agreed)) = self.greatest(moment.wall) else { return };
-        (self.evaluated_at, self.fencing) = (moment.wall, Fencing::No);
-        self.expiring = match self.head_with_ttl(&accepted) {
-            Some(_) if self.expiry.is_clock_unchecked => return self.postpone(out),
-            Some(head) if head.is_expired(moment.wall) => Expiring::Proposed,
-            Some(head) if self.goal == Goal::Read => Expiring::At(head.expiry_ms),
+        let with_ttl = self.head_with_ttl(&accepted);
+        let verdict = self.compare_clocks(moment, with_ttl);
+        self.clocks.is_disputed = !matches!(verdict, Verdict::At(_));
+        let time = match verdict {
+            Verdict::At(time) => time,
+            Verdict::Wait => return,
+            Verdict::Postpone => return self.postpone(out),
+        };
+        (self.evaluated_at, self.fencing) = (time, Fencing::No);
+        self.expiring = match with_ttl {
+            Some(head) if head.is_expired(time) => Expiring::Proposed,
+            Some(head) if self.goal == Goal::Read && head.is_live(moment.wall) => {
+                Expiring::At(head.expiry_ms)
+            }
             _ => Expiring::No,
         };
         let is_chosen = self.is_chosen(&accepted, moment.wall)
             && self.is_new_enough(&accepted)
-            && self.is_expiry_decided(&accepted, moment.wall);
+            && self.is_expiry_decided(&accepted, time);
         let answers = u8::try_from(agreed).unwrap_or(u8::MAX);
         let again = |then| (Step::ProposeSame(from), Proposal { version, then, is_own: false });
         let (step, proposal) = match self.goal {
             Goal::Read | Goal::Mend(_) if is_chosen => {
-                return self.end_as(moment.wall, from, agreed, out);
+                return self.end_as(time, from, agreed, out);
             }
             // Another replica has the late record, whose client may still wait. Proposing the key's earlier absence
             // would leave a tombstone, which the record's proposer cannot distinguish from a later delete.
@@ -186,7 +196,7 @@ impl KeyOp {
             Goal::Read => again(Ended::Read { from, answers }),
             Goal::Write(expect, once) => {
                 self.take_state_of(from, accepted.head);
-                let live = accepted.head.filter(|head| head.is_live(moment.wall));
+                let live = accepted.head.filter(|head| head.is_live(time));
                 let found = live.map(|head| head.version);
                 let is_fenced = self.goal.is_fenced(&self.memory);
                 let needs_fence = self.is_repeated && expect == Expect::Absent && !is_fenced;
@@ -212,7 +222,7 @@ impl KeyOp {
                         again(Ended::ConditionFalse(found))
                     }
                     Earlier::Never
-                        if expect.holds(accepted.head.as_ref(), moment.wall)
+                        if expect.holds(accepted.head.as_ref(), time)
                             && self.declined != Some(found) =>
                     {
                         self.base = accepted.head.map(|head| head.version);

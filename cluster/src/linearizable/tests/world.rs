@@ -14,7 +14,7 @@ use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, WallMicros};
 
 use crate::clock::Moment;
 use crate::consensus::tests::history::{Call, Operation};
-use crate::internal::BatchProposer;
+use crate::internal::{BatchProposer, ClockRange};
 use crate::linearizable::expiry::ExpiryView;
 use crate::linearizable::{
     AcceptedState, Contents, Ended, Goal, Head, KeyOp, Memory, Promises, Recent, Step, Version,
@@ -59,6 +59,8 @@ pub(super) enum Broken {
     Fence,
     /// A clock alone decides that a value has expired.
     Expiry,
+    /// Promises carry no clocks.
+    Clocks,
     /// A replica promises the ballot of a batch without reporting its newer record.
     Newer,
     /// A write that leaves its batch forgets that it was proposed.
@@ -105,6 +107,8 @@ pub(super) struct Message {
     boot_epochs: (u64, u64),
     op: u64,
     body: Body,
+    /// The sender's clock.
+    wall: WallMicros,
 }
 
 /// A batch of one write. It keeps the own record, and whether that is still being read.
@@ -171,6 +175,11 @@ pub(super) struct World {
     pub(super) has_cold_writes: bool,
     /// Most values expire within milliseconds.
     pub(super) has_ttls: bool,
+    /// If set, the wall clock of the first replica is wrong by this many microseconds, and all others are right.
+    pub(super) wrong_clock_us: Option<i64>,
+    /// Proposals that have started or ended a TTL, and those among them that were early by true time.
+    pub(super) ttl_proposals: u64,
+    pub(super) early_ttl_proposals: u64,
     /// All replicas have all writes up to this timestamp.
     complete: u64,
     /// Retries to come, with the index of their operation.
@@ -206,6 +215,9 @@ impl World {
             repeats: false,
             has_cold_writes: false,
             has_ttls: false,
+            wrong_clock_us: None,
+            ttl_proposals: 0,
+            early_ttl_proposals: 0,
             complete: 0,
             copies: Vec::new(),
             begun: BTreeMap::new(),
@@ -267,7 +279,11 @@ impl World {
     }
 
     fn moment(&self, at: usize) -> Moment {
-        let wall = (self.now / 1000).saturating_add_signed(4 * self.replicas[at].skew);
+        let error_us = match self.wrong_clock_us {
+            Some(error_us) => i64::from(at == 0) * error_us,
+            None => 4 * self.replicas[at].skew,
+        };
+        let wall = (self.now / 1000).saturating_add_signed(error_us);
         Moment { now: Instant(self.now), wall: WallMicros(wall) }
     }
 
@@ -291,7 +307,7 @@ impl World {
 
     fn send(&mut self, from: usize, to: usize, op: u64, body: Body) {
         let boot_epochs = (self.replicas[from].boot_epoch, self.replicas[to].boot_epoch);
-        let message = Message { from, to, boot_epochs, op, body };
+        let message = Message { from, to, boot_epochs, op, body, wall: self.moment(from).wall };
         if from == to {
             return self.deliver(message);
         }
@@ -301,7 +317,7 @@ impl World {
     }
 
     pub(super) fn deliver(&mut self, message: Message) {
-        let Message { from, to, boot_epochs, op, body } = message;
+        let Message { from, to, boot_epochs, op, body, wall } = message;
         // Messages from before a restart are accepted until the receiver knows of it.
         let is_over = self
             .knows
@@ -330,6 +346,9 @@ impl World {
                 let machine = &mut op_of.machine;
                 match answer {
                     Body::Promise(ballot, purged, rec) => {
+                        if broken != Broken::Clocks {
+                            machine.note_clock(node, ballot, ClockRange::at(wall));
+                        }
                         let head = rec.map(|rec| rec.head());
                         let accepted = AcceptedState { purged, head };
                         if machine.handle_reply(

@@ -9,6 +9,7 @@ mod harness;
 mod hints;
 mod late;
 mod linearizable_batches;
+mod linearizable_clocks;
 mod linearizable_expiry;
 mod linearizable_failover;
 mod linearizable_one_disk;

@@ -16,12 +16,13 @@ use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
 use annulus_net::redis::table::{COMMANDS, Verb};
 use annulus_net::wire::codec::size_u32;
-use annulus_net::wire::fields::Version;
+use annulus_net::wire::fields::{Ttl, Version};
 use annulus_net::wire::response::{ReadInfo, ValueRef};
 
 use crate::context::Context;
 use crate::frontend::redis::key_command::KeyCommand;
 use crate::frontend::redis::script::{self, Ending};
+use crate::frontend::redis::ttl::StartedTtl;
 use crate::frontend::redis::{input, watch};
 
 /// Most bytes of one reply, which is held in memory as a whole.
@@ -60,8 +61,8 @@ pub(super) struct BlindSet<'a> {
     pub(super) namespace: NamespaceId,
     pub(super) key: &'a [u8],
     pub(super) value: &'a [u8],
-    /// In milliseconds since 2024-01-01; `None` for the default of the namespace.
-    pub(super) expiry_ms: Option<u64>,
+    /// Never [`Ttl::Never`].
+    pub(super) ttl: Ttl,
 }
 
 /// How the replies of a change's commands are joined.
@@ -155,9 +156,14 @@ impl Change {
     pub(super) fn set(set: BlindSet<'_>) -> Change {
         let mut arguments = OwnedArguments::default();
         [&b"SET"[..], set.key, set.value].iter().for_each(|argument| arguments.push(argument));
-        if let Some(expiry_ms) = set.expiry_ms {
-            arguments.push(b"PXAT");
-            arguments.push(to_unix_ms(expiry_ms).to_string().as_bytes());
+        let option = match set.ttl {
+            Ttl::At(expiry_ms) => Some(("PXAT", to_unix_ms(expiry_ms).to_string())),
+            Ttl::Millis(ttl_ms) => Some(("PX", ttl_ms.to_string())),
+            Ttl::Default | Ttl::Never => None,
+        };
+        if let Some((name, time)) = option {
+            arguments.push(name.as_bytes());
+            arguments.push(time.as_bytes());
         }
         let change = Change::new(set.namespace, set.key, false).with(Verb::Set, arguments);
         Change { is_blind: true, ..change }
@@ -238,13 +244,14 @@ impl Change {
         moment: ReplyContext,
         default_ttl_ms: u64,
         out: &mut Vec<u8>,
-    ) {
+    ) -> StartedTtl {
         let before = self.is_metered.then(|| content_size(entry));
-        self.apply_commands(entry, version, moment, default_ttl_ms, out);
+        let started = self.apply_commands(entry, version, moment, default_ttl_ms, out);
         if let Some(before) = before {
             let generated = content_size(entry).saturating_sub(before + self.argument_bytes());
             out.extend_from_slice(&size_u32(generated).to_le_bytes());
         }
+        started
     }
 
     /// Bytes of the arguments without the texts of scripts, for which a client may send short digests.
@@ -262,13 +269,14 @@ impl Change {
         moment: ReplyContext,
         default_ttl_ms: u64,
         out: &mut Vec<u8>,
-    ) {
+    ) -> StartedTtl {
+        let mut started = StartedTtl::default();
         let (begin, reply) = (out.len(), &mut Reply { out, is_resp3: self.is_resp3 });
         if self.watched.is_some_and(|watched| entry.is_changed || !watch::holds(watched, version)) {
             if self.framing != Framing::Sized {
                 reply.null_array();
             }
-            return;
+            return started;
         }
         if self.framing == Framing::Transaction {
             reply.array(self.commands.len());
@@ -287,8 +295,8 @@ impl Change {
                 reply.array(repeats);
             }
             for _ in 0..repeats {
-                let ending = command
-                    .apply(entry, Call { arguments, now_ms, chance: random, size_max, reply });
+                let call = Call { arguments, now_ms, chance: random, size_max, reply };
+                let ending = command.apply(entry, call, &mut started);
                 if ending != Ending::Completed
                     && let Some(unchanged) = before
                 {
@@ -298,7 +306,8 @@ impl Change {
                     if self.framing == Framing::Sized {
                         reply.out.extend_from_slice(&DISCARDED);
                     }
-                    return reply.error(&error);
+                    reply.error(&error);
+                    return StartedTtl::default();
                 }
                 if reply.out.len() - begin > REPLY_BYTES_MAX {
                     reply.out.truncate(start);
@@ -308,12 +317,14 @@ impl Change {
             }
             if std::mem::take(&mut entry.has_default_expiry) && default_ttl_ms > 0 {
                 entry.expiry_ms = now_ms + default_ttl_ms;
+                started.note_default(entry.expiry_ms);
             }
             if self.framing == Framing::Sized {
                 let size = size_u32(reply.out.len() - start);
                 reply.out[start - 4..start].copy_from_slice(&size.to_le_bytes());
             }
         }
+        started
     }
 }
 

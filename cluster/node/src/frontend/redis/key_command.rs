@@ -13,6 +13,7 @@ use crate::frontend::redis::compare;
 use crate::frontend::redis::extended::ExtendedVerb;
 use crate::frontend::redis::script::{self, Ending, Writes};
 use crate::frontend::redis::table::{self, TableEntry};
+use crate::frontend::redis::ttl::StartedTtl;
 
 /// Replaces the name `eval` while the database is over its storage quota. Clients cannot send it.
 pub(super) const EVAL_WITHOUT_GROWTH: &[u8] = b"eval_without_growth";
@@ -86,7 +87,13 @@ impl KeyCommand {
 
     /// Executes the command on the value of its key, and appends one reply.
     #[inline]
-    pub(super) fn apply(&self, entry: &mut Entry, call: Call<'_, '_>) -> Ending {
+    pub(super) fn apply(
+        &self,
+        entry: &mut Entry,
+        call: Call<'_, '_>,
+        started: &mut StartedTtl,
+    ) -> Ending {
+        let Call { arguments, now_ms, .. } = call;
         match self {
             KeyCommand::Plain(Verb::Set) => compare::set(entry, call),
             KeyCommand::Plain(verb) => apply(*verb, entry, call),
@@ -94,8 +101,9 @@ impl KeyCommand {
             KeyCommand::Dump => dump(entry, call),
             KeyCommand::Hold { .. } => call.reply.simple("OK"),
             KeyCommand::Restore => restore(entry, call),
-            KeyCommand::Script(writes) => return script::run(writes, entry, call),
+            KeyCommand::Script(writes) => return script::run(writes, entry, call, started),
         }
+        started.note(arguments, now_ms, entry.expiry_ms);
         Ending::Completed
     }
 }

@@ -10,7 +10,7 @@ use annulus_engine::model::{NamespaceId, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
 use annulus_net::redis::table::{Command, Verb};
-use annulus_net::wire::fields::OperationFlags;
+use annulus_net::wire::fields::{OperationFlags, Ttl};
 
 use crate::context::answer::{ConnectionKey, RedisOperationId};
 use crate::frontend::redis::change::{BlindSet, Change};
@@ -84,7 +84,7 @@ pub(super) fn on_keys<D: Disk, R: Runtime>(
     }
     let set = |at: usize| {
         let (key, value) = (arguments.get(at), arguments.get(at + 1));
-        BlindSet { namespace, key, value, expiry_ms: None }
+        BlindSet { namespace, key, value, ttl: Ttl::Default }
     };
     // The operations of any other command are changes, which begin one after the other.
     let is_direct = keys.len() <= OPERATIONS_MAX as usize

@@ -10,7 +10,7 @@
 //! | 4 | namespace | |
 //! | 1 | flags | 1 a single SET (to another node from format version 4), 2 RESP3, 4 blind, 8 watched, 16 metered (from format version 4) |
 //! | 2 + n | key | size and bytes |
-//! | 8 + n | a single SET | expiry, 0 for the default; the rest is the value |
+//! | 8 + n | a single SET | expiry time, 0 for the default, or with the flag 64 a TTL (only within a node); the rest is the value |
 //! | 1 | otherwise: framing | |
 //! | 20 | version | only if the key is watched |
 //! | 4 + n | each command | number of arguments, and for each its size in 4 bytes and its bytes |
@@ -21,7 +21,7 @@ use annulus_engine::model::limits::KEY_SIZE_MAX;
 use annulus_engine::model::{NamespaceId, Token};
 use annulus_net::redis::request::OwnedArguments;
 use annulus_net::wire::codec::{Malformed, Reader, Write, size_u32};
-use annulus_net::wire::fields::Version;
+use annulus_net::wire::fields::{Ttl, Version};
 
 use crate::context::timing::Label;
 use crate::frontend::redis::change::{BlindSet, Change, Framing};
@@ -34,6 +34,7 @@ const WATCHED: u8 = 8;
 const METERED: u8 = 16;
 /// Only between the shards of a node.
 const YIELDS: u8 = 32;
+const SET_WITH_TTL: u8 = SET | 64;
 /// Enough for the fields of a message with one short command, in bytes.
 const FIELDS_SIZE: usize = 64;
 
@@ -60,8 +61,13 @@ fn begin(
 }
 
 pub(super) fn encode_set(body: &mut Vec<u8>, token: Token, set: BlindSet<'_>) {
-    begin(body, token, set.namespace, SET, set.key, set.value.len());
-    body.put_u64(set.expiry_ms.unwrap_or(0));
+    let (flags, time_ms) = match set.ttl {
+        Ttl::Default | Ttl::Never => (SET, 0),
+        Ttl::At(expiry_ms) => (SET, expiry_ms),
+        Ttl::Millis(ttl_ms) => (SET_WITH_TTL, ttl_ms),
+    };
+    begin(body, token, set.namespace, flags, set.key, set.value.len());
+    body.put_u64(time_ms);
     body.put(set.value);
 }
 
@@ -89,7 +95,7 @@ pub(super) fn encode(body: &mut Vec<u8>, token: Token, change: &Change) {
 pub(super) fn decode_target(body: &[u8]) -> Result<(Token, NamespaceId, Label), Malformed> {
     let mut reader = Reader::new(body);
     let (token, namespace) = (Token(reader.u64()?), NamespaceId(reader.u32()?));
-    let operation = if reader.u8()? == SET { "put" } else { "change" };
+    let operation = if matches!(reader.u8()?, SET | SET_WITH_TTL) { "put" } else { "change" };
     Ok((token, namespace, Label::new(operation, namespace, reader.short_bytes()?)))
 }
 
@@ -101,9 +107,13 @@ pub(super) fn decode(body: &[u8], hash_seed: u64) -> Result<(Token, RedisWrite<'
     if !(1..=KEY_SIZE_MAX).contains(&key.len()) || token != Token::of(namespace, key, hash_seed) {
         return Err(Malformed("invalid key"));
     }
-    if flags == SET {
-        let expiry_ms = Some(reader.u64()?).filter(|it| *it != 0);
-        let set = BlindSet { namespace, key, value: reader.rest(), expiry_ms };
+    if matches!(flags, SET | SET_WITH_TTL) {
+        let ttl = match reader.u64()? {
+            0 => Ttl::Default,
+            expiry_ms if flags == SET => Ttl::At(expiry_ms),
+            ttl_ms => Ttl::Millis(ttl_ms),
+        };
+        let set = BlindSet { namespace, key, value: reader.rest(), ttl };
         return Ok((token, RedisWrite::Set(set)));
     }
     if flags & !(RESP3 | BLIND | WATCHED | METERED | YIELDS) != 0 {
@@ -140,13 +150,15 @@ mod tests {
 
     #[test]
     fn writes_round_trip_and_damaged_ones_do_not_panic() {
-        let set =
-            BlindSet { namespace: NamespaceId(8), key: b"k", value: b"v", expiry_ms: Some(7) };
+        let set = BlindSet { namespace: NamespaceId(8), key: b"k", value: b"v", ttl: Ttl::At(7) };
         let token = Token::of(set.namespace, set.key, 3);
         let mut body = Vec::new();
         encode_set(&mut body, token, set);
         assert!(matches!(decode(&body, 3), Ok((_, RedisWrite::Set(found))) if found == set));
         assert!(decode(&body, 4).is_err(), "the token is checked");
+        let (with_ttl, mut other) = (BlindSet { ttl: Ttl::Millis(7), ..set }, Vec::new());
+        encode_set(&mut other, token, with_ttl);
+        assert!(matches!(decode(&other, 3), Ok((_, RedisWrite::Set(found))) if found == with_ttl));
         let watched = Some(Version::default());
         let change =
             Change { framing: Framing::Sized, watched, is_metered: true, ..Change::set(set) };

@@ -7,7 +7,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::VALUE_SIZE_CEILING;
 use annulus_engine::model::{NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::fields::{Condition, Level, OnceId, OperationFlags, Ttl};
+use annulus_net::wire::fields::{Condition, Level, OnceId, OperationFlags};
 use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
 use annulus_net::wire::response::{self, Failure};
 use annulus_net::wire::status::{Class, Status};
@@ -15,6 +15,7 @@ use annulus_net::wire::status::{Class, Status};
 use crate::context::Context;
 use crate::context::answer::Answer;
 use crate::context::idempotency::InternalWriter;
+use crate::frontend::redis::ttl;
 use crate::metadata::namespaces::Mode;
 
 /// The message for a response that does not fit its request.
@@ -29,6 +30,8 @@ pub(super) struct Write {
     pub(super) value: Option<Vec<u8>>,
     /// In milliseconds since 2024-01-01; 0 is never.
     pub(super) expiry_ms: u64,
+    /// If not 0, the put carries this TTL instead, so the value may expire later.
+    pub(super) ttl_ms: u64,
     pub(super) condition: Condition,
 }
 
@@ -45,7 +48,7 @@ impl Write {
             self.value.as_ref().map_or(0, Vec::len) + HEAD_SIZE_MAX <= VALUE_SIZE_CEILING
         });
         let options = WriteOptions { condition: self.condition, once, ..WriteOptions::default() };
-        let ttl = if self.expiry_ms == 0 { Ttl::Never } else { Ttl::At(self.expiry_ms) };
+        let ttl = ttl::of_put(self.expiry_ms, self.ttl_ms);
         match &self.value {
             Some(value) => {
                 let value = Value::Whole(value);

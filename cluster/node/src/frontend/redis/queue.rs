@@ -43,8 +43,10 @@ use crate::frontend::redis::operation::{
     Expected, UNEXPECTED, Write, condition_level, get, idempotency_key, is_exact, with_decoded,
 };
 use crate::frontend::redis::route::FORWARDED_BYTES_MAX;
+use crate::frontend::redis::ttl::{self, StartedTtl};
 use crate::frontend::redis::turns::{ScriptClient, Waiter};
 use crate::frontend::redis::{hold, script, watch};
+use crate::metadata::namespaces::Mode;
 
 /// Limits of all queues of a shard: changes, and bytes of their arguments.
 const CHANGES_MAX: usize = 1 << 16;
@@ -548,7 +550,7 @@ impl Queue {
             let base = written.and_then(|(write, version)| {
                 let is_live =
                     write.expiry_ms == 0 || write.expiry_ms > requests.cx.wall.as_millis();
-                let value = write.value.filter(|_| is_live && !is_blind)?;
+                let value = write.value.filter(|_| is_live && write.ttl_ms == 0 && !is_blind)?;
                 let size = value.len();
                 let entry = Entry::stored(value, write.expiry_ms);
                 Some(Base { entry, version, as_of: Timestamp::ZERO, size })
@@ -631,7 +633,10 @@ impl Queue {
         let Base { mut entry, version, size, .. } = base.unwrap_or_default();
         let version =
             if schema.current_id(namespace) == namespace { version } else { watch::FLUSHED };
-        let moment = ReplyContext::of(requests.cx);
+        let (mut moment, mut started) = (ReplyContext::of(requests.cx), StartedTtl::default());
+        if schema.resolve(namespace).is_some_and(|it| it.mode == Mode::Linearizable) {
+            moment.now_ms = ttl::while_live(&entry, moment.now_ms);
+        }
         let default_ttl_ms = requests.cx.schema.resolve(namespace).map_or(0, |it| it.ttl_ms);
         let (count_max, mut count) = (self.batch(count_max).count(), 0);
         let (mut reply_bytes, mut work_bytes) = (0, 0);
@@ -640,7 +645,7 @@ impl Queue {
                 break;
             }
             reply.clear();
-            change.apply(&mut entry, version, moment, default_ttl_ms, reply);
+            started.extend(change.apply(&mut entry, version, moment, default_ttl_ms, reply));
             if reply.len() > FORWARDED_BYTES_MAX && matches!(origin, Origin::Forward { .. }) {
                 self.return_to_sender(count, finished);
                 return Batch::Discarded;
@@ -670,13 +675,14 @@ impl Queue {
             return Batch::Unchanged;
         }
         let expiry_ms = entry.expiry_ms;
+        let ttl_ms = started.ttl_ms(requests.cx, namespace, moment.now_ms, expiry_ms);
         let write = match entry.into_stored() {
             // The batch has created the key and deleted it again. WATCH notices that only by a new version. A delete
             // cannot have this condition, so an expired value takes the place of the tombstone.
             None if is_absent => {
-                Write { value: Some(Vec::new()), expiry_ms: EXPIRED_MS, condition }
+                Write { value: Some(Vec::new()), expiry_ms: EXPIRED_MS, ttl_ms: 0, condition }
             }
-            value => Write { value, expiry_ms, condition },
+            value => Write { value, expiry_ms, ttl_ms, condition },
         };
         // A short command can create a large value. The arguments of a long one are charged already.
         let arguments: usize = self.batch(count).map(|it| it.change.size()).sum();

@@ -233,7 +233,12 @@ pub(super) fn replicated_set<D: Disk, R: Runtime>(
     let is_sent = remote_queue(cx, replication, token, blind.namespace).is_some_and(|route| {
         cx.timings.track(&origin, Stage::Queue, label());
         let mut body = cx.network.buffers.take();
-        message::encode_set(&mut body, token, blind);
+        // This message carries no TTL to another node.
+        let ttl = match blind.ttl {
+            Ttl::Millis(ttl_ms) => Ttl::At(cx.wall.as_millis() + ttl_ms),
+            other => other,
+        };
+        message::encode_set(&mut body, token, BlindSet { ttl, ..blind });
         replication.forward_redis_change(cx, route, deadline, blind.namespace, body, origin).is_ok()
     });
     if !is_sent {
@@ -386,13 +391,13 @@ fn direct_put<'a, D: Disk, R: Runtime>(
     token: Token,
     set: BlindSet<'a>,
 ) -> Option<Operation<'a>> {
-    let BlindSet { namespace, key, value, expiry_ms } = set;
+    let BlindSet { namespace, key, value, ttl } = set;
     if redis.queues.contains(token, namespace)
         || (needs_consensus(cx, &set) && !redis.begun_sets.insert(cx.now, token))
     {
         return None;
     }
-    let (value, ttl) = (Value::Whole(value), expiry_ms.map_or(Ttl::Default, Ttl::At));
+    let value = Value::Whole(value);
     let options = WriteOptions {
         once: idempotency_key(cx, namespace, InternalWriter::Bypass),
         ..WriteOptions::default()

@@ -34,6 +34,7 @@ use crate::frontend::redis::session::{Access, RedisSession};
 use crate::frontend::redis::slowlog::{Slowlog, SlowlogError};
 use crate::frontend::redis::step::{ScriptsStep, Step};
 use crate::frontend::redis::table::TableEntry;
+use crate::frontend::redis::ttl::StartedTtl;
 use crate::frontend::redis::turns::{ScriptClient, Waiter};
 use crate::frontend::redis::{Begun, RedisHandler, check_key, info, quota, refuse, script_sharing};
 use crate::frontend::reply_memory::ReplyKind;
@@ -292,7 +293,7 @@ fn execute<D: Disk, R: Runtime>(
         session.reply(out, |reply| {
             let call =
                 Call { arguments: resolved.as_ref(), now_ms, chance: random, size_max, reply };
-            key_command.apply(&mut Entry::default(), call);
+            key_command.apply(&mut Entry::default(), call, &mut StartedTtl::default());
         });
         return Ok(Begun::Yes);
     };

@@ -10,7 +10,7 @@ use annulus_net::redis::change::SetOptions;
 use annulus_net::redis::expiry::Unit;
 use annulus_net::redis::request::Arguments;
 use annulus_net::redis::table::{Command, Verb};
-use annulus_net::wire::fields::OperationFlags;
+use annulus_net::wire::fields::{OperationFlags, Ttl};
 use annulus_net::wire::operation::{Get, Operation};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
@@ -22,6 +22,7 @@ use crate::frontend::redis::operation::get;
 use crate::frontend::redis::permissions::authorize_read;
 use crate::frontend::redis::session::{Access, RedisSession};
 use crate::frontend::redis::step::Step;
+use crate::frontend::redis::ttl::{self, StartedTtl};
 use crate::frontend::redis::{Begun, RedisHandler, lateness, refuse, route};
 use crate::frontend::reply_memory::ReplyKind;
 
@@ -76,12 +77,17 @@ pub(super) fn on_key<D: Disk, R: Runtime>(
         }
         return Begun::Yes;
     }
-    let plain = plain_set(command.verb, arguments, handler.cx.wall.as_millis());
+    let now_ms = handler.cx.wall.as_millis();
+    let plain = plain_set(command.verb, arguments, now_ms);
     let set = plain.filter(|(options, _)| !options.if_absent).map(|(options, at)| BlindSet {
         namespace,
         key,
         value: arguments.get(at),
-        expiry_ms: options.expiry_ms,
+        ttl: options.expiry_ms.map_or(Ttl::Default, |expiry_ms| {
+            let mut started = StartedTtl::default();
+            started.note(arguments, now_ms, expiry_ms);
+            ttl::of_put(expiry_ms, started.ttl_ms(handler.cx, namespace, now_ms, expiry_ms))
+        }),
     });
     if let Some(set) = set
         && let is_replicated = route::needs_consensus(handler.cx, &set)

@@ -8,6 +8,7 @@ use annulus_net::redis::hash;
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::OwnedArguments;
 use annulus_net::wire::codec::Reader;
+use annulus_net::wire::fields::Ttl;
 use annulus_net::wire::response::{Failure, ValueRef};
 use annulus_net::wire::status::Status;
 
@@ -71,7 +72,7 @@ pub(crate) enum Step {
 pub(crate) struct KeptSet {
     namespace: NamespaceId,
     key_size: usize,
-    expiry_ms: Option<u64>,
+    ttl: Ttl,
     /// Another node has refused it, or could not be reached.
     has_returned: bool,
 }
@@ -83,15 +84,15 @@ impl KeptSet {
 
     #[inline]
     pub(super) fn of(set: &BlindSet<'_>) -> KeptSet {
-        let BlindSet { namespace, key, expiry_ms, .. } = *set;
-        KeptSet { namespace, key_size: key.len(), expiry_ms, has_returned: false }
+        let BlindSet { namespace, key, ttl, .. } = *set;
+        KeptSet { namespace, key_size: key.len(), ttl, has_returned: false }
     }
 
     /// The change for the second attempt. `bytes` are the key and the value.
     pub(super) fn to_change(self, bytes: &[u8]) -> Box<ChangeStep> {
-        let KeptSet { namespace, key_size, expiry_ms, has_returned } = self;
+        let KeptSet { namespace, key_size, ttl, has_returned } = self;
         let (key, value) = bytes.split_at(key_size);
-        let mut step = ChangeStep::new(Change::set(BlindSet { namespace, key, value, expiry_ms }));
+        let mut step = ChangeStep::new(Change::set(BlindSet { namespace, key, value, ttl }));
         step.is_forwarded = has_returned;
         step
     }

@@ -317,5 +317,10 @@ impl Transfer {
 /// The write that gives a key this value, or deletes it.
 fn copy_of(value: Option<&ValueRef<'_>>) -> Write {
     let expiry_ms = value.map_or(0, |it| it.expiry_ms);
-    Write { value: value.map(|it| it.value.to_vec()), expiry_ms, condition: Condition::Always }
+    Write {
+        value: value.map(|it| it.value.to_vec()),
+        expiry_ms,
+        ttl_ms: 0,
+        condition: Condition::Always,
+    }
 }

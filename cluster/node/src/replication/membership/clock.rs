@@ -14,6 +14,7 @@ use annulus_engine::model::{ClockState, Instant, Timestamp};
 use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
+use crate::health::abilities::STAMPS;
 use crate::timeouts::CLOCK_CHECK_NANOS;
 use crate::units::off_by;
 
@@ -77,6 +78,9 @@ impl Clock {
         let is_member = |node: NodeId| topology.node(node).is_some();
         let judged = monitor.assess(host, others, is_member);
         clock.set(judged.offset_us, judged.state, judged.is_known);
+        // A node that reports its own clock as wrong does not contradict this one.
+        let dissent_us = monitor.dissent_us(|node| cx.can(node, STAMPS, None));
+        clock.set_support(monitor.is_confirmed(), dissent_us);
         let before = cx.watched.serving.clock();
         let is_off = |state: ClockState| matches!(state, ClockState::Off(_));
         match judged.state {
@@ -114,19 +118,29 @@ impl Clock {
         }
     }
 
-    /// Another node has replied to a clock probe.
-    pub(crate) fn answered<D: Disk, R: Runtime>(
+    /// Records the clock in another node's probe or reply. Returns whether a dissent begins with it.
+    pub(crate) fn received<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         from: NodeId,
         message: &PeerMessage<'_>,
-    ) {
-        if let (Some(monitor), PeerMessage::ProbeDone { sent_wall_us, received_wall_us, .. }) =
-            (&mut self.monitor, message)
-        {
-            monitor.answered(from, *sent_wall_us, *received_wall_us, cx.runtime.host_clocks());
+    ) -> bool {
+        let Some(monitor) = &mut self.monitor else { return false };
+        let dissents = |monitor: &ClockMonitor| monitor.dissent_us(|it| it == from).is_some();
+        let (host, has_dissented) = (cx.runtime.host_clocks(), dissents(monitor));
+        match *message {
+            PeerMessage::Probe { sent_wall_us, .. } => monitor.probed(from, sent_wall_us, host),
+            PeerMessage::ProbeDone { sent_wall_us, received_wall_us, .. } => {
+                monitor.answered(from, sent_wall_us, received_wall_us, host);
+                self.next = cx.now;
+            }
+            _ => return false,
+        }
+        let is_new = !has_dissented && dissents(monitor);
+        if is_new {
             self.next = cx.now;
         }
+        is_new
     }
 
     /// Whether this node needs that node's time before it accepts writes.

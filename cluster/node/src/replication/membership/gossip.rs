@@ -28,6 +28,8 @@ use crate::timeouts::{MEMBERS_NANOS, MEMBERS_RETRY_NANOS};
 
 /// The shard that runs gossip for its node.
 const GOSSIP_SHARD: u32 = 0;
+/// Most nodes whose time is requested when a clock begins to disagree with that of this node.
+const DISPUTE_PROBES_MAX: usize = 8;
 
 /// A shard's view of the other members.
 pub(crate) struct Gossip {
@@ -219,7 +221,7 @@ impl Gossip {
         if from.shard != GOSSIP_SHARD {
             return None;
         }
-        self.clock.answered(cx, from.node, message);
+        let is_disputed = self.clock.received(cx, from.node, message);
         let wants_time = self.clock.wants_time_of(cx, from.node);
         let moment = Moment { now: cx.now, wall: cx.runtime.host_clocks().wall };
         // Only shard 0 of a member runs the protocol.
@@ -229,6 +231,11 @@ impl Gossip {
         if wants_time {
             // The link to it is up in both directions, so it can reply.
             machine.request_time(moment, from.node, &mut out);
+        }
+        if is_disputed {
+            // Their replies show within a round trip which clock is wrong.
+            let linked = cx.network.peers.linked().take(DISPUTE_PROBES_MAX);
+            linked.for_each(|node| machine.request_time(moment, node, &mut out));
         }
         self.send(cx, out).then(|| self.broadcast_views(cx)).flatten()
     }

@@ -65,7 +65,7 @@ use annulus_net::wire::fields::OnceId;
 use annulus_net::wire::status::Status;
 
 use crate::context::admission::WaitStage;
-use crate::context::answer::{Origin, Responder};
+use crate::context::answer::{Origin, Responder, Sender};
 use crate::context::done::Done;
 use crate::context::late::{LateRecords, RepairQueue};
 use crate::context::writes::Waiting;
@@ -179,9 +179,8 @@ pub(crate) struct Keys {
     included: Vec<(Slot, Option<OnceId>)>,
     /// Scratch space for a part of a queue.
     queued: Vec<Slot>,
-    /// Scratch space for the proposals of another node's batch, or for the reply to its requests.
+    /// Scratch space for the proposals of another node's batch.
     appended: Vec<Waiting>,
-    reply: Vec<u8>,
 }
 
 impl Keys {
@@ -207,7 +206,6 @@ impl Keys {
             included: Vec::new(),
             queued: Vec::new(),
             appended: Vec::new(),
-            reply: Vec::new(),
         }
     }
 
@@ -267,6 +265,25 @@ impl Keys {
     fn join_queue(&mut self, moment: Moment, slot: Slot) {
         if self.queues.join(self.operations[slot].token, slot) {
             self.take_turn(moment, slot);
+        }
+    }
+
+    /// Passes on the clock of a replica, before its promise.
+    #[inline]
+    pub(in crate::replication) fn note_clock<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        sender: Sender,
+        id: u64,
+        ballot: Timestamp,
+    ) {
+        if ballot == Timestamp::ZERO {
+            return;
+        }
+        let clock = cx.clock_of_promise(sender.clock);
+        match self.operations.find(id) {
+            Some(slot) => self.operations[slot].machine.note_clock(sender.from.node, ballot, clock),
+            None => self.write_batches.note_clock(id, clock),
         }
     }
 

@@ -9,6 +9,7 @@ use annulus_net::wire::fields::OnceId;
 
 use super::{Body, Broken, MS, Message, NS, Op, PROMISED_US, Rec, T, World, id, node_index};
 use crate::consensus::tests::history::{Call, CallResult, Operation};
+use crate::internal::{ClockUse, starts_too_early};
 use crate::linearizable::{Ended, Expect, Goal, Kept, KeyOp, Memory, Step, Version};
 use crate::member::NodeId;
 
@@ -101,8 +102,14 @@ impl World {
     fn propose(&mut self, at: usize, op: u64, step: Step) {
         let Some(op_of) = self.replicas[at].ops.get(&op) else { return };
         let Some(version) = op_of.version else { return };
-        let until = self.append(at, op, step, op_of.machine.memory(version));
         let (moment, mut steps) = (self.moment(at), Vec::new());
+        let starts_ttl = op_of.write.flatten().is_some_and(|it| self.ttl_ms(it).is_some());
+        if step == Step::ProposeOwn && starts_ttl && op_of.machine.ttl_start().is_none() {
+            let machine = &mut self.replicas[at].ops.get_mut(&op).unwrap().machine;
+            machine.request_clocks(ClockUse { starts_ttl, is_derived: false }, &mut steps);
+            return self.execute(at, op, steps);
+        }
+        let until = self.append(at, op, step, op_of.machine.memory(version));
         let machine = &mut self.replicas[at].ops.get_mut(&op).unwrap().machine;
         match until {
             Some(_) => machine.proposed(&mut steps),
@@ -125,12 +132,16 @@ impl World {
         let wall = (self.now / 1000).saturating_add_signed(replica.skew);
         let op_of = &replica.ops[&op];
         let version = op_of.version.unwrap();
+        let mut is_early = None;
         let (rec, memory) = match step {
             Step::ProposeSame(of) => {
                 let same = op_of.whole.get(&of).copied().flatten();
                 let value =
                     same.and_then(|same| same.value).filter(|_| !op_of.machine.proposes_expiry());
                 let expiry_ms = same.map_or(0, |same| same.expiry_ms);
+                if op_of.machine.proposes_expiry() {
+                    is_early = Some(self.now / MS < expiry_ms);
+                }
                 let mut memory = same.map(|same| self.memory_of(&same)).unwrap_or_default();
                 let refusal =
                     op_of.machine.proposed_refusal().filter(|_| self.broken != Broken::Fence);
@@ -147,9 +158,13 @@ impl World {
                 };
                 let remembers = memory != Memory::default();
                 let value = op_of.write.flatten();
-                let expiry_ms = value
-                    .and_then(|it| self.ttl_ms(it))
-                    .map_or(0, |ttl_ms| moment.wall.as_millis() + ttl_ms);
+                let agreed = op_of.machine.ttl_start();
+                let start = agreed.filter(|it| starts_too_early(moment.wall, *it));
+                let start_ms = start.unwrap_or(moment.wall).as_millis();
+                let ttl_ms = value.and_then(|it| self.ttl_ms(it));
+                is_early =
+                    ttl_ms.zip(op_of.event).map(|(_, it)| start_ms < self.history[it].invoked / MS);
+                let expiry_ms = ttl_ms.map_or(0, |ttl_ms| start_ms + ttl_ms);
                 (Rec { stored: version, version, value, expiry_ms, remembers }, memory)
             }
         };
@@ -161,6 +176,8 @@ impl World {
         let replica = &mut self.replicas[at];
         let op_of = replica.ops.get_mut(&op).unwrap();
         if is_taken {
+            self.ttl_proposals += u64::from(is_early.is_some());
+            self.early_ttl_proposals += u64::from(is_early == Some(true));
             self.without_prepare += u64::from(promised.is_some());
             (op_of.version, op_of.record, op_of.until) = (None, Some(rec), until);
             self.memories.insert(rec.stored, memory);
@@ -168,8 +185,8 @@ impl World {
                 self.values.insert(rec.version, value);
             }
             let body = Body::Accept(rec, until);
-            let message =
-                Message { from: at, to: at, boot_epochs: (boot_epoch, boot_epoch), op, body };
+            let boot_epochs = (boot_epoch, boot_epoch);
+            let message = Message { from: at, to: at, boot_epochs, op, body, wall: moment.wall };
             replica.accepted.push((replica.log.len(), message));
         }
         is_taken.then_some(until)

@@ -115,7 +115,9 @@ fn renewal_on_one_disk_has_no_effect_after_any_report_of_the_expiry() {
 #[test]
 fn replica_with_a_slow_clock_does_not_return_a_value_whose_expiry_it_has_missed() {
     let mut lock = Lock::acquire(3);
-    lock.cluster.executor.runtime_of(1).set_wall_offset(400_000);
+    for node in [1, 2] {
+        lock.cluster.executor.runtime_of(node).set_wall_offset(400_000);
+    }
     lock.cluster.lossy = Some(Lane::Background);
     lock.cluster.cut_off(3);
     lock.cluster.run(MS);

@@ -66,6 +66,7 @@ fn requests(plain: NamespaceId, locks: NamespaceId, epoch: u32, ballot: Timestam
 
 /// For a reply to one of those: whether it is a refusal of the entrance.
 fn is_refusal(bytes: &[u8]) -> Option<bool> {
+    let (_, bytes) = envelope::open(bytes);
     Some(match (BatchMessage::decode(bytes), PeerMessage::decode(bytes)) {
         (Some(Ok(BatchMessage::DigestsDone(it))), _) => it.digests().all(|it| it == Ok(None)),
         (Some(_), _) => false,

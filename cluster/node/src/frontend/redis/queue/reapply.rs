@@ -18,6 +18,7 @@ use crate::context::Context;
 use crate::context::answer::{RedisOperationId, StoredValue};
 use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::script;
+use crate::frontend::redis::ttl::{self, StartedTtl};
 
 impl ChangeQueues {
     /// See [`Responder::reapply_redis_changes`](crate::context::answer::Responder::reapply_redis_changes).
@@ -44,7 +45,9 @@ impl ChangeQueues {
         let size = Some(base.value.map_or(0, |it| it.len())).filter(|it| has_room(*it))?;
         let mut entry =
             base.value.map(|it| Entry::stored(it.to_vec(), base.expiry_ms)).unwrap_or_default();
-        let (moment, mut reply_bytes, mut work_bytes) = (ReplyContext::of(cx), 0, 0);
+        let (mut moment, mut started) = (ReplyContext::of(cx), StartedTtl::default());
+        moment.now_ms = ttl::while_live(&entry, moment.now_ms);
+        let (mut reply_bytes, mut work_bytes) = (0, 0);
         for Queued { change, reply, .. } in changes.iter_mut().take(*count) {
             if work_bytes > 2 * BATCH_WORK_BYTES
                 || (change.has_script() && (script::must_yield() || !budget.keeps_reply(0)))
@@ -52,7 +55,7 @@ impl ChangeQueues {
                 return None;
             }
             reply.clear();
-            change.apply(&mut entry, version, moment, default_ttl_ms, reply);
+            started.extend(change.apply(&mut entry, version, moment, default_ttl_ms, reply));
             reply_bytes += reply.len();
             work_bytes += change.commands.len() * size;
             if reply_bytes > 2 * BATCH_REPLY_BYTES {
@@ -63,7 +66,8 @@ impl ChangeQueues {
         let expiry_ms = entry.is_changed.then_some(entry.expiry_ms)?;
         let value =
             Some(entry.into_stored()).filter(|it| has_room(it.as_ref().map_or(0, Vec::len)))?;
-        (write.value, write.expiry_ms) = (value, expiry_ms);
-        Some(StoredValue { value: write.value.as_deref().map(Value::Whole), expiry_ms })
+        let ttl_ms = started.ttl_ms(cx, namespace, moment.now_ms, expiry_ms);
+        (write.value, write.expiry_ms, write.ttl_ms) = (value, expiry_ms, ttl_ms);
+        Some(StoredValue { value: write.value.as_deref().map(Value::Whole), expiry_ms, ttl_ms })
     }
 }

@@ -25,6 +25,7 @@ use crate::frontend::redis::script::sandbox::Sandbox;
 use crate::frontend::redis::script::{
     CpuClock, Digest, Ending, SourceError, Writes, split_shebang,
 };
+use crate::frontend::redis::ttl::StartedTtl;
 
 /// Instructions between two calls of the hook that counts them.
 pub(super) const HOOK_INTERVAL_STEPS: u8 = 32;
@@ -101,7 +102,12 @@ pub(super) fn compile(digest: Digest, text: &[u8]) -> Result<(), SourceError> {
 }
 
 /// Runs `EVAL text count key... argument...` on the entry of its first key, and appends one reply.
-pub(crate) fn run(writes: &Writes, entry: &mut Entry, mut call: Call<'_, '_>) -> Ending {
+pub(crate) fn run(
+    writes: &Writes,
+    entry: &mut Entry,
+    mut call: Call<'_, '_>,
+    started: &mut StartedTtl,
+) -> Ending {
     if STEPS.get() >= ITERATION_STEPS_MAX {
         call.reply.error(NOT_STARTED);
         return Ending::NotStarted;
@@ -117,7 +123,12 @@ pub(crate) fn run(writes: &Writes, entry: &mut Entry, mut call: Call<'_, '_>) ->
     let digest = Digest::of(text);
     let ran = with_interpreter(|interpreter| {
         let function = interpreter.function(digest, text)?;
-        Ok(interpreter.run(&Invocation { function, digest, keys, writes }, entry, &mut call))
+        Ok(interpreter.run(
+            &Invocation { function, digest, keys, writes },
+            entry,
+            &mut call,
+            started,
+        ))
     });
     ran.unwrap_or_else(|error| {
         call.reply.error(&format!("ERR cannot start the script: {error}"));
@@ -188,6 +199,7 @@ impl Interpreter {
         invocation: &Invocation<'_>,
         entry: &mut Entry,
         call: &mut Call<'_, '_>,
+        started: &mut StartedTtl,
     ) -> Ending {
         let state = &self.state;
         state.meter.reset(CLOCK.get());
@@ -208,7 +220,10 @@ impl Interpreter {
         match state.meter.aborted() {
             // Clients take this error to mean that nothing has changed.
             None if is_over_quota => *entry = target.roll_back(),
-            None => *entry = target.commit(),
+            None => {
+                started.extend(target.started);
+                *entry = target.commit();
+            }
             Some(abort) => {
                 if matches!(
                     abort,

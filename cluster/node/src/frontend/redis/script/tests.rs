@@ -47,7 +47,7 @@ impl Run {
         let (arguments, reply) =
             (arguments.as_ref(), &mut Reply { out: &mut out, is_resp3: self.is_resp3 });
         let call = Call { arguments, now_ms: 1500, chance: 7, size_max: 1 << 20, reply };
-        super::run(&writes, &mut self.entry, call);
+        super::run(&writes, &mut self.entry, call, &mut Default::default());
         let shown = out.escape_ascii().to_string().replace("\\r\\n", "|").replace("\\n", "\\x0a");
         shown.replace("\\'", "'").replace("\\\"", "\"").replace(&digest.to_string(), "SHA")
     }

@@ -130,6 +130,12 @@ pub(super) fn answer<D: Disk, R: Runtime>(
                 let what = error.to_string();
                 return clients.answer(cx, origin, &Answer::Failure(failure_of(error, &what)));
             }
+            if is_late && operation.machine.has_clock_dispute() {
+                let what = "cannot start or end the key's TTL: the clocks of its reachable replicas \
+                     disagree; fix their time synchronisation, or start the missing replica";
+                let failure = Failure::new(Status::UNAVAILABLE, what);
+                return clients.answer(cx, origin, &Answer::Failure(failure));
+            }
             let when = if is_late { " in time" } else { "" };
             let what = format!(
                 "too few replicas of the key could vote{when} ({answered} replied); a majority must be complete \

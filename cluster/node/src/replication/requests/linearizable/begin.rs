@@ -5,13 +5,14 @@
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::quorum::majority;
 use annulus_cluster::coordinator::{Health, Requirement};
+use annulus_cluster::internal::ClockUse;
 use annulus_cluster::linearizable::{Expect, Goal, Step};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::VALUE_SIZE_CEILING;
 use annulus_engine::model::{Instant, Timestamp, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Condition;
-use annulus_net::wire::fields::OperationFlags;
+use annulus_net::wire::fields::{OperationFlags, Ttl};
 use annulus_net::wire::operation::{Delete, Operation as Request, Put};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
@@ -28,7 +29,7 @@ use crate::replication::ids::WriteId;
 use crate::replication::replica::{Replica, basis};
 use crate::replication::requests::levels::defaults;
 use crate::replication::requests::linearizable::batches::Leader;
-use crate::replication::requests::linearizable::operation::{Derived, Increment, Write};
+use crate::replication::requests::linearizable::operation::{Derived, Expiry, Increment, Write};
 use crate::replication::requests::linearizable::table::INDEX_LEN;
 use crate::replication::requests::linearizable::{Begun, Keys};
 
@@ -128,7 +129,7 @@ impl Keys {
         let Begun { token, needed, .. } = *begun;
         let (goal, derived) = match (begun.goal, begun.write, &origin) {
             (goal, Some(write), _) if flags.has(OperationFlags::ADD) => {
-                (goal, Some(Derived::Add(Increment::new(begun.value, write.expiry_ms))))
+                (goal, Some(Derived::Add(Increment::new(begun.value, write.expiry))))
             }
             (Goal::Write(expect, once), _, Some(Origin::Redis(REDIS_QUEUES, _)))
                 if expect != Expect::Always =>
@@ -192,6 +193,8 @@ impl Keys {
             }
         }
         operation.machine.set_expiry(expiry);
+        let starts_ttl = begun.write.is_some_and(|it| it.expiry.ttl_ms > 0);
+        operation.machine.set_clock_use(ClockUse { starts_ttl, is_derived: derived.is_some() });
         operation.machine.set_repeated(flags.has(OperationFlags::REPEATED));
         operation.has_spares = targets.is_some();
         let leader = match &targets {
@@ -263,6 +266,11 @@ fn goal_of<'a, D: Disk, R: Runtime>(
         return Err(Failure::new(Status::OLD_ID, what));
     }
     let goal = Goal::Write(expect, write.options.once);
-    let kind = Write { is_put: write.value.is_some(), expiry_ms: write.expiry_ms };
+    let ttl_ms = match request {
+        Request::Put(Put { ttl: Ttl::At(_), .. }) => 0,
+        _ => write.expiry_ms.saturating_sub(cx.wall.as_millis()),
+    };
+    let kind =
+        Write { is_put: write.value.is_some(), expiry: Expiry { at_ms: write.expiry_ms, ttl_ms } };
     Ok((goal, Some(kind), write.value.unwrap_or_default()))
 }

@@ -1,14 +1,16 @@
 //! Writes whose value is computed from the value that they replace: ADD, and the changes of Redis clients.
 //!
-//! They are computed when they are proposed, so other writes of the key cannot make them fail or starve.
+//! They are computed when they are proposed, so other writes of the key cannot make them fail or starve. The start of a
+//! new TTL is also decided then.
 //!
 //! Invariant: the value in the operation is proposed only directly after [`Operation::derive`] has accepted its base.
 
 use std::io::Write as _;
 
+use annulus_cluster::internal::ClockUse;
 use annulus_cluster::linearizable::{Expect, Head};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Dot, OriginId, Timestamp, Value};
+use annulus_engine::model::{Dot, OriginId, Timestamp, Value, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::number::parse_integer;
 use annulus_net::wire::fields::{OperationFlags, Version};
@@ -20,7 +22,9 @@ use crate::context::Context;
 use crate::context::answer::{Origin, Responder, StoredValue};
 use crate::context::reply::{ReadKey, with_client_record};
 use crate::metadata::namespaces::Mode;
-use crate::replication::requests::linearizable::operation::{Derived, Increment, Operation, Write};
+use crate::replication::requests::linearizable::operation::{
+    Derived, Expiry, Increment, Operation, Write,
+};
 use crate::replication::requests::linearizable::{Keys, Slot};
 
 /// The format version from which on every node knows ADD.
@@ -32,9 +36,9 @@ const NEVER: Expect =
     Expect::Version((Timestamp(1), Dot { origin: OriginId(u32::MAX), sequence: 1 }));
 
 impl Increment {
-    pub(super) fn new(delta: Value<'_>, expiry_ms: u64) -> Increment {
+    pub(super) fn new(delta: Value<'_>, expiry: Expiry) -> Increment {
         let delta = *delta.side_by_side().first_chunk().expect("the decoder has checked its size");
-        Increment { delta, expiry_ms, sum: 0, has_overflowed: false }
+        Increment { delta, expiry, sum: 0, has_overflowed: false }
     }
 
     pub(super) fn refusal(self) -> Failure<'static> {
@@ -75,20 +79,27 @@ impl Operation {
         if let Some(Derived::Add(add)) = self.derived { Some(add.sum) } else { None }
     }
 
-    /// Computes the write for the record with this head and client value. Returns whether there is a write to propose.
-    /// `bytes` is the size of the requests of all operations.
+    /// See [`Expiry::confirm`].
+    #[inline]
+    pub(super) fn confirm_ttl(&mut self, agreed: Option<WallMicros>) -> bool {
+        self.write.as_mut().is_none_or(|write| write.expiry.confirm(agreed))
+    }
+
+    /// Computes the write for the record with this head and client value, which is evaluated at `time`. Returns whether
+    /// there is a write to propose. `bytes` is the size of the requests of all operations.
     pub(super) fn derive<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,
         head: Option<&Head>,
         value: Value<'_>,
+        time: WallMicros,
         bytes: &mut usize,
         clients: &mut impl Responder,
     ) -> bool {
-        let (live, size_before) = (head.filter(|it| it.is_live(cx.wall)), self.request.len());
+        let (live, size_before) = (head.filter(|it| it.is_live(time)), self.request.len());
         self.write = Some(match &mut self.derived {
             None => return true,
-            Some(Derived::Changes(expect)) if expect.holds(head, cx.wall) => return true,
+            Some(Derived::Changes(expect)) if expect.holds(head, time) => return true,
             // Its replies must stay those of the proposal that may have taken effect.
             Some(Derived::Changes(_)) if self.machine.is_sent() => return false,
             Some(Derived::Changes(expect)) => {
@@ -106,15 +117,16 @@ impl Operation {
                 let base = StoredValue {
                     value: live.map(|_| value),
                     expiry_ms: live.map_or(0, |it| it.expiry_ms),
+                    ttl_ms: 0,
                 };
-                let Some(StoredValue { value, expiry_ms }) =
+                let Some(StoredValue { value, expiry_ms, ttl_ms }) =
                     clients.reapply_redis_changes(cx, queue, base, version)
                 else {
                     return false;
                 };
                 self.request.truncate(self.key_size);
                 value.unwrap_or_default().copy_to(&mut self.request);
-                Write { is_put: value.is_some(), expiry_ms }
+                Write { is_put: value.is_some(), expiry: Expiry { at_ms: expiry_ms, ttl_ms } }
             }
             Some(Derived::Add(add)) => {
                 let old = match live {
@@ -130,7 +142,8 @@ impl Operation {
                 add.sum = sum;
                 self.request.truncate(self.key_size);
                 write!(self.request, "{sum}").expect("a vector takes all");
-                Write { is_put: true, expiry_ms: live.map_or(add.expiry_ms, |it| it.expiry_ms) }
+                let kept = live.map(|it| Expiry { at_ms: it.expiry_ms, ttl_ms: 0 });
+                Write { is_put: true, expiry: kept.unwrap_or(add.expiry) }
             }
         });
         *bytes = *bytes + self.request.len() - size_before;
@@ -140,7 +153,26 @@ impl Operation {
 
 impl Keys {
     /// Computes the write of a round's first operation. Returns false if the round continues without a proposal.
-    pub(super) fn derive_first<D: Disk, R: Runtime>(
+    #[inline]
+    pub(super) fn compute_first<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        slot: Slot,
+        clients: &mut impl Responder,
+    ) -> bool {
+        if !self.derive_first(cx, slot, clients) {
+            return false;
+        }
+        let operation = &mut self.operations[slot];
+        let is_confirmed = operation.confirm_ttl(operation.machine.ttl_start());
+        if !is_confirmed {
+            let usage = ClockUse { starts_ttl: true, is_derived: false };
+            operation.drive(|machine, out| machine.request_clocks(usage, out));
+        }
+        is_confirmed
+    }
+
+    fn derive_first<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,
         slot: Slot,
@@ -148,11 +180,16 @@ impl Keys {
     ) -> bool {
         let operation = &mut self.operations[slot];
         let Some(derived) = operation.derived else { return true };
+        let Some(time) = operation.machine.base_time(cx.wall) else {
+            let usage = ClockUse { starts_ttl: false, is_derived: true };
+            operation.drive(|machine, out| machine.request_clocks(usage, out));
+            return false;
+        };
         let (from, head) = operation.machine.evaluated();
-        if matches!(derived, Derived::Changes(expect) if expect.holds(head.as_ref(), cx.wall)) {
+        if matches!(derived, Derived::Changes(expect) if expect.holds(head.as_ref(), time)) {
             return true;
         }
-        let found = head.filter(|it| it.is_live(cx.wall)).map(|it| it.version);
+        let found = head.filter(|it| it.is_live(time)).map(|it| it.version);
         let value = match from {
             _ if found.is_none() => Some(SmallVec::new()),
             None => operation.kept_value.take(),
@@ -168,6 +205,7 @@ impl Keys {
                     cx,
                     head.as_ref(),
                     Value::Whole(&value),
+                    time,
                     &mut self.bytes,
                     clients,
                 ) =>

@@ -15,7 +15,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::Token;
 use annulus_engine::model::{Instant, Timestamp, Value};
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl, Version};
+use annulus_net::wire::fields::{Condition, Level, OperationFlags, Version};
 use annulus_net::wire::operation::{Delete, Get, Operation as Request, Put, WriteOptions};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
@@ -192,11 +192,11 @@ fn request_of(operation: &Operation) -> Request<'_> {
             flags,
         });
     };
-    let (expect, flags, value, expiry_ms) = match &operation.derived {
-        None => (expect, flags, value, write.expiry_ms),
-        Some(Derived::Changes(expect)) => (*expect, flags, value, write.expiry_ms),
+    let (expect, flags, value, expiry) = match &operation.derived {
+        None => (expect, flags, value, write.expiry),
+        Some(Derived::Changes(expect)) => (*expect, flags, value, write.expiry),
         Some(Derived::Add(add)) => {
-            (expect, flags.with(OperationFlags::ADD), &add.delta[..], add.expiry_ms)
+            (expect, flags.with(OperationFlags::ADD), &add.delta[..], add.expiry)
         }
     };
     let condition = match expect {
@@ -205,7 +205,7 @@ fn request_of(operation: &Operation) -> Request<'_> {
         Expect::Version((timestamp, dot)) => Condition::IfVersion(Version { timestamp, dot }),
     };
     let options = WriteOptions { level, condition, once, flags, ..WriteOptions::default() };
-    let ttl = if expiry_ms == 0 { Ttl::Never } else { Ttl::At(expiry_ms) };
+    let ttl = expiry.to_ttl();
     match write.is_put {
         true => {
             Request::Put(Put { token, namespace, key, value: Value::Whole(value), ttl, options })

@@ -6,14 +6,18 @@
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::Basis;
 use annulus_cluster::coordinator::Moment;
+use annulus_cluster::internal::starts_too_early;
 use annulus_cluster::linearizable::{
     Contents, Ended, Expect, Goal, KeyOp, Memory, Step, Version, value,
 };
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, Value};
+use annulus_engine::model::{
+    Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, Value, WallMicros,
+};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Charge, Purpose};
+use annulus_net::wire::fields::Ttl;
 use smallvec::SmallVec;
 
 use crate::context::Context;
@@ -29,7 +33,45 @@ const BUFFER_SIZE_MAX: usize = 2 << 10;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Write {
     pub(super) is_put: bool,
-    pub(super) expiry_ms: u64,
+    pub(super) expiry: Expiry,
+}
+
+/// When the value of a write expires.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Expiry {
+    /// In milliseconds since 2024-01-01; 0 is never.
+    pub(super) at_ms: u64,
+    /// The TTL that ends then, if the write starts one; otherwise 0.
+    pub(super) ttl_ms: u64,
+}
+
+impl Expiry {
+    /// When the TTL starts, if the write starts one.
+    #[inline]
+    pub(super) fn start(self) -> Option<WallMicros> {
+        (self.ttl_ms > 0).then(|| WallMicros((self.at_ms - self.ttl_ms).saturating_mul(1000)))
+    }
+
+    /// Starts a new TTL at the time that the replicas agree on, if that is later. Returns false if that time is needed
+    /// and unknown.
+    #[inline]
+    #[must_use]
+    pub(super) fn confirm(&mut self, agreed: Option<WallMicros>) -> bool {
+        let Some(start) = self.start() else { return true };
+        if let Some(agreed) = agreed.filter(|it| starts_too_early(start, *it)) {
+            self.at_ms = agreed.as_millis() + self.ttl_ms;
+        }
+        agreed.is_some()
+    }
+
+    /// For a request to another replica, which starts a new TTL by its own clock.
+    pub(super) fn to_ttl(self) -> Ttl {
+        match self {
+            Expiry { at_ms: 0, .. } => Ttl::Never,
+            Expiry { at_ms, ttl_ms: 0 } => Ttl::At(at_ms),
+            Expiry { ttl_ms, .. } => Ttl::Millis(ttl_ms),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +102,7 @@ pub(super) struct Increment {
     /// As in the request.
     pub(super) delta: [u8; 8],
     /// Applies if the key has no live value.
-    pub(super) expiry_ms: u64,
+    pub(super) expiry: Expiry,
     /// The last result, and whether the last value that gave none was an integer.
     pub(super) sum: i64,
     pub(super) has_overflowed: bool,
@@ -340,10 +382,10 @@ impl Operation {
 
     /// Builds the record of the client's write in `out`.
     pub(super) fn build_write(&self, version: Version, memory: &Memory, out: &mut RecordBuffer) {
-        let Write { is_put, expiry_ms } = self.write.expect("it is a write");
+        let Write { is_put, expiry } = self.write.expect("it is a write");
         let (kind, expiry_ms) = value::store_into(
             is_put.then(|| self.value()),
-            expiry_ms,
+            expiry.at_ms,
             version,
             memory,
             &mut out.value,

@@ -142,9 +142,10 @@ impl Keys {
         let count_max = gap.min(u64::from(RIDERS_MAX) + 1);
         let mut writers: SmallVec<[u64; CLIENTS_MAX]> = once.iter().map(|it| it.client).collect();
         let mut last = slot;
+        let (ttl_start, requested_up_to) = (first.machine.ttl_start(), first.serves_up_to);
         let queued = self.take_queued(slot);
         for &next in &queued {
-            let Some(Write { is_put, expiry_ms }) = self.operations[last].write else {
+            let Some(Write { is_put, expiry }) = self.operations[last].write else {
                 unreachable!("it is a write")
             };
             // No condition can name a version of this proposal yet, so one stands for all.
@@ -152,9 +153,13 @@ impl Keys {
                 stored: proposal,
                 version: proposal,
                 is_put,
-                expiry_ms,
+                expiry_ms: expiry.at_ms,
                 kept_until_ms: u64::MAX,
             };
+            // The own clock alone decides no expiry.
+            if head.is_expired(cx.wall) {
+                break;
+            }
             let (first, rider) = (&self.operations[slot], &self.operations[next]);
             let Goal::Write(expect, once) = rider.machine.goal() else { continue };
             let is_served = rider.may_be_served_by(first);
@@ -172,13 +177,12 @@ impl Keys {
                 break;
             }
             let (previous, rider) = self.operations.pair(last, next);
-            if rider.derive(
-                cx,
-                Some(&head),
-                Value::Whole(previous.value()),
-                &mut self.bytes,
-                clients,
-            ) {
+            let value = Value::Whole(previous.value());
+            if rider.derive(cx, Some(&head), value, cx.wall, &mut self.bytes, clients) {
+                // This node may have been paused between the promises and the arrival of a later write.
+                if !rider.confirm_ttl(ttl_start.filter(|_| rider.id <= requested_up_to)) {
+                    break;
+                }
                 writers.extend(once.map(|it| it.client));
                 self.included.push((next, once));
                 last = next;
@@ -314,7 +318,7 @@ impl Keys {
         let (head, record, wall) = (self.contents.accepted.head.as_ref(), record.as_ref(), cx.wall);
         if let (Some(Derived::Add(_)), Some(record), true) = (operation.derived, record, has_value)
             && !with_client_record(record, |it| {
-                operation.derive(cx, head, it.value, &mut self.bytes, clients)
+                operation.derive(cx, head, it.value, wall, &mut self.bytes, clients)
             })
         {
             operation

@@ -22,7 +22,7 @@ use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
-use annulus_engine::model::{Record, RecordRef, Timestamp};
+use annulus_engine::model::{Record, RecordRef, Timestamp, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Probe};
 use annulus_net::wire::status::Status;
@@ -57,6 +57,21 @@ enum FollowUp {
     Charge(usize),
     /// The reply of the batch must include the promise.
     ReplyInBatch,
+}
+
+/// When a replica replies.
+#[derive(Clone, Copy)]
+struct ReplyTime {
+    moment: Moment,
+    /// What it sends with a promise.
+    clock: Option<WallMicros>,
+}
+
+impl ReplyTime {
+    #[inline]
+    fn of<D: Disk, R: Runtime>(cx: &Context<D, R>) -> ReplyTime {
+        ReplyTime { moment: cx.moment(), clock: cx.clock_for_promise() }
+    }
 }
 
 type Served = Result<FollowUp, Refusal>;
@@ -154,9 +169,8 @@ impl Keys {
             }
         }
         if reply.promised != 0 {
-            self.reply.clear();
-            reply.encode(&mut self.reply);
-            cx.network.outbox.post_bytes(from, Lane::Foreground, &self.reply);
+            let clock = cx.clock_for_promise();
+            cx.network.outbox.post_promise(from, clock, |out| reply.encode(out));
         }
     }
 
@@ -186,14 +200,14 @@ impl Keys {
         query.has_nothing_new &= is_settled;
         // No memtable contains the key, so a crash takes back none of its records.
         if query.has_nothing_new && ceiling.is_none() {
-            let moment = cx.moment();
-            return self.show(&mut cx.network, moment, &query, None);
+            let time = ReplyTime::of(cx);
+            return self.show(&mut cx.network, time, &query, None);
         }
         let mut pending = None;
         if ceiling.is_none() && is_settled && is_synced(cx) {
-            let moment = cx.moment();
+            let time = ReplyTime::of(cx);
             let probe = cx.store.probe(token, namespace, key, |record| {
-                self.show(&mut cx.network, moment, &query, record.as_ref())
+                self.show(&mut cx.network, time, &query, record.as_ref())
             });
             match probe {
                 Probe::Done(served) => return served,
@@ -248,10 +262,10 @@ impl Keys {
         query: KeyQuery,
         found: Result<Option<RecordRef<'_>>, &Error>,
     ) {
-        let (KeyQuery { from, id, epoch, ballot, token, .. }, moment) = (query, cx.moment());
+        let (KeyQuery { from, id, epoch, ballot, token, .. }, time) = (query, ReplyTime::of(cx));
         let served = match found {
             _ if cx.is_fenced(epoch, token) => Err(Refusal::Status(Status::UNAVAILABLE)),
-            Ok(record) => self.show(&mut cx.network, moment, &query, record.as_ref()),
+            Ok(record) => self.show(&mut cx.network, time, &query, record.as_ref()),
             Err(error) => {
                 cx.damage_met |= matches!(error, Error::Corrupt { .. });
                 if let Some(slot) = self.operations.find(id).filter(|_| from.is_none()) {
@@ -277,7 +291,7 @@ impl Keys {
     fn show(
         &mut self,
         network: &mut Network,
-        moment: Moment,
+        ReplyTime { moment, clock }: ReplyTime,
         query: &KeyQuery,
         record: Option<&RecordRef<'_>>,
     ) -> Served {
@@ -317,7 +331,11 @@ impl Keys {
             true => KeyResult::NOTHING_NEW,
             false => KeyResult::Shown { purged, want, record },
         };
-        network.post(from, Lane::Foreground, &PeerMessage::KeySaid { id, ballot, result });
+        let (reply, clock) = (
+            PeerMessage::KeySaid { id, ballot, result },
+            clock.filter(|_| ballot > Timestamp::ZERO),
+        );
+        network.outbox.post_promise(from, clock, |out| reply.encode(out));
         Ok(FollowUp::None)
     }
 

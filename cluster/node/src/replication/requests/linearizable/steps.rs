@@ -308,7 +308,7 @@ impl Keys {
                 let fence = self.fence_to_store(slot, version.0);
                 self.operations[slot].build_again(version, of, fence, &mut self.draft);
             }
-            None if self.derive_first(cx, slot, clients) => {
+            None if self.compute_first(cx, slot, clients) => {
                 self.gather_writes(cx, slot, version, clients);
                 self.draft_writes(version);
             }

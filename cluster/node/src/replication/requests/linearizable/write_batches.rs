@@ -17,18 +17,22 @@ use std::ops::Range;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{Basis, PeerShard};
-use annulus_cluster::internal::{BatchProposer, BatchedWrite, WriteSet, may_batch, positions};
+use annulus_cluster::internal::{
+    BatchProposer, BatchedWrite, ClockRange, WriteSet, may_batch, positions, starts_too_early,
+};
 use annulus_cluster::linearizable::{Contents, Expect, Goal, value};
 use annulus_cluster::message::batch::{KeyPromises, REQUESTS_MAX};
 use annulus_cluster::message::{KeyResult, PeerMessage, WriteResult};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, Value};
+use annulus_engine::model::{
+    Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, Value, WallMicros,
+};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Found, Probe};
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::Origin;
+use crate::context::answer::{Origin, Sender};
 use crate::context::done::Reader;
 use crate::context::links::Lane;
 use crate::context::reply::Target;
@@ -90,9 +94,19 @@ struct Batch {
     basis: Option<Basis>,
     began: Instant,
     bytes: Vec<u8>,
+    /// The writes that start a TTL, and the earliest of those starts.
+    new_ttls: Option<(WriteSet, WallMicros)>,
 }
 
 impl Batch {
+    /// To be called before each promise. Only an operation can start a TTL at another time than that of the own clock.
+    #[inline]
+    fn note_clock(&mut self, clock: ClockRange) {
+        if let Some((writes, _)) = self.new_ttls.filter(|it| starts_too_early(it.1, clock.latest)) {
+            self.proposer.withdraw(writes);
+        }
+    }
+
     /// Builds the record of a write on the own record. `header` is scratch space.
     #[inline]
     fn build(&mut self, at: usize, own: &mut Contents, header: &mut Vec<u8>) {
@@ -101,7 +115,7 @@ impl Batch {
         let BatchedWrite { version, payload, .. } = &mut self.proposer.writes[at];
         let empty = payload.write.is_put.then_some(&[][..]);
         (payload.kind, payload.expiry_ms) =
-            value::store_into(empty, payload.write.expiry_ms, *version, memory, header);
+            value::store_into(empty, payload.write.expiry.at_ms, *version, memory, header);
         if header.len() > payload.value.start - payload.key.end {
             let start = self.bytes.len() + header.len();
             self.bytes.resize(start, 0);
@@ -183,6 +197,13 @@ impl WriteBatches {
         let (index, at) = self.find(id)?;
         self.due = Some(now);
         Some((&mut self.sent[index], at))
+    }
+
+    /// A replica is about to promise a ballot of the batch that owns this ID.
+    pub(super) fn note_clock(&mut self, id: u64, clock: ClockRange) {
+        if let Some((index, _)) = self.find(id) {
+            self.sent[index].note_clock(clock);
+        }
     }
 
     /// A replica has replied to one request for a promise.
@@ -296,7 +317,7 @@ impl WriteBatches {
             return None;
         }
         let mut batch = self.spares.take();
-        (batch.route, batch.began) = (route, cx.now);
+        (batch.route, batch.began, batch.new_ttls) = (route, cx.now, None);
         batch.bytes.clear();
         batch.proposer.reset(cx.network.topology.own(), route.peers.map(|it| Some(it?.node)));
         self.open.push(batch);
@@ -310,11 +331,13 @@ impl Keys {
     pub(in crate::replication) fn promised<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,
-        from: NodeId,
+        sender: Sender,
         reply: &KeyPromises,
     ) {
+        let from = sender.from.node;
         if let Some((batch, 0)) = self.write_batches.find_for_reply(cx.now, reply.id) {
             cx.timings.waited(batch.timed(batch.proposer.remaining()), from);
+            batch.note_clock(cx.clock_of_promise(sender.clock));
             batch.proposer.promised(from, reply.promised);
         }
     }
@@ -364,6 +387,7 @@ impl Keys {
             || key.len() + begun.value.len() > FOLLOWER_BYTES_MAX
             || deadline <= cx.now
             || self.queues.contains(token)
+            || (begun.write?.expiry.ttl_ms > 0 && cx.expiry_view().is_clock_unchecked)
             // A reserved key needs only one round.
             || self.recent.remove_unless_reserved(token, Timestamp::new(cx.wall, 0))
         {
@@ -391,7 +415,7 @@ impl Keys {
             return None;
         }
         let WriteBatches { open, buffer, followers, .. } = &mut self.write_batches;
-        let Batch { proposer, bytes, basis, .. } = &mut open[index];
+        let Batch { proposer, bytes, basis, new_ttls, .. } = &mut open[index];
         let target = target.take().expect("the write has not begun");
         let mut follower = cx.timings.defer_follower(target, || label(write, namespace, key));
         if proposer.writes.is_empty() {
@@ -415,6 +439,10 @@ impl Keys {
         let payload =
             FollowingWrite { follower, place, goal, write, kind, expiry_ms, key, header, value };
         let at = proposer.push(token, version, deadline, payload);
+        if let Some(start) = write.expiry.start() {
+            let (writes, earliest) = new_ttls.unwrap_or((0, start));
+            *new_ttls = Some((writes | 1 << at, earliest.min(start)));
+        }
         match pending {
             None => open[index].build(at, &mut self.contents, buffer),
             Some(mut read) => {

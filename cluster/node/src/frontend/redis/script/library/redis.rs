@@ -24,6 +24,7 @@ use crate::frontend::redis::script::meter::Abort;
 use crate::frontend::redis::script::reply::{self, format_double, text_field};
 use crate::frontend::redis::script::{Digest, Writes};
 use crate::frontend::redis::table::{self, TableEntry};
+use crate::frontend::redis::ttl::StartedTtl;
 
 /// Cost of a command, besides that of its arguments, its reply and the value.
 const COMMAND_STEPS: usize = 64;
@@ -126,6 +127,7 @@ pub(crate) struct Target {
     size_max: usize,
     /// Whether the script receives replies in RESP3. This does not depend on the client.
     pub(crate) is_resp3: bool,
+    pub(crate) started: StartedTtl,
 }
 
 impl Target {
@@ -137,7 +139,8 @@ impl Target {
     ) -> Target {
         let (key, writes) = (key.map(<[u8]>::to_vec), Some(writes.clone()));
         let Call { now_ms, size_max, .. } = *call;
-        Target { key, entry, original: None, writes, now_ms, size_max, is_resp3: false }
+        let started = StartedTtl::default();
+        Target { key, entry, original: None, writes, now_ms, size_max, is_resp3: false, started }
     }
 
     /// The entry with the writes of the script.
@@ -329,7 +332,9 @@ fn run_command(call: &NativeCall<'_>) -> Result<Value> {
             let (now_ms, size_max) = (target.now_ms, target.size_max);
             let reply = &mut Reply { out: &mut out, is_resp3: target.is_resp3 };
             let (arguments, random) = (arguments.as_ref(), call.state.next_random());
-            target.run(Call { arguments, now_ms, chance: random, size_max, reply })
+            let ran = target.run(Call { arguments, now_ms, chance: random, size_max, reply });
+            let expiry_ms = target.entry.expiry_ms;
+            ran.map(|()| target.started.note(arguments, now_ms, expiry_ms))
         }
     };
     match ran {

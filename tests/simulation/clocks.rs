@@ -4,6 +4,7 @@
 use annulus_engine::model::Instant;
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_net::wire::status::{Class, Status};
+use annulus_node::internal::SafetyRule;
 use annulus_tests::calls::{CallMix, Target};
 use annulus_tests::cluster::{ClusterOptions, LWW, SIBLINGS, SimCluster};
 use annulus_tests::cluster_scenario::ClusterScenario;
@@ -36,6 +37,18 @@ fn scenarios_fail_without_clock_checks() {
         let mut scenario = ClusterScenario::draw_with_clocks(seed);
         (scenario.steps, scenario.chapters, scenario.severity.fault_count) = (8, 1, 0);
         scenario.options.checks_clocks = variant == Variant::Correct;
+        scenario.run()
+    });
+}
+
+/// A node that believes its own clock deletes values early, or starts TTLs in the past.
+#[test]
+#[ignore = "slow"]
+fn scenarios_fail_if_one_clock_decides_ttls() {
+    assert_caught(&["register", "ttl"], |seed, variant| {
+        let mut scenario = ClusterScenario::draw_with_one_wrong_clock(seed);
+        scenario.options.disabled_safety_rule =
+            (variant == Variant::Faulty).then_some(SafetyRule::CompareClocks);
         scenario.run()
     });
 }

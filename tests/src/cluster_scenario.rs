@@ -8,6 +8,7 @@
 //! Invariant: a scenario follows from its seed; every violation is reported with the history of the
 //! key.
 
+mod clocks;
 mod draw;
 mod drives;
 mod hedges;
@@ -63,6 +64,8 @@ pub struct ClusterScenario {
     pub loses_machines: bool,
     /// Clock steps per chapter, of 50 ms to a day.
     pub steps: u64,
+    /// How often per chapter one node gets a wrong clock that it cannot notice by itself.
+    pub clock_incidents: u64,
     /// Backups per chapter.
     pub backups: u64,
     /// Restores to a point in time per chapter. If there are any, an archive runs.
@@ -172,6 +175,7 @@ impl ClusterScenario {
                     (end, ScenarioEvent::HealNetwork),
                 ]);
             }
+            plan.extend(self.draw_clock_incidents(&mut rng));
             plan.extend(self.draw_changes(&mut rng));
             plan.extend(self.draw_drive_incidents(&mut rng));
             plan.extend(self.draw_table_events(&mut rng));

@@ -59,6 +59,10 @@ pub enum ScenarioEvent {
     HealNetwork,
     /// The node's wall clock jumps to this many microseconds from true time.
     SetClock(u32, i64),
+    /// The node is resumed, and all its clocks have stood still.
+    ResumeWithClocks(u32),
+    /// All clocks of the node leap ahead by this many microseconds.
+    LeapClocks(u32, u64),
     /// A shard flushes its memory to tables, which may then be compacted and purged.
     Flush(u32, u32),
     /// All shards flush their memory.
@@ -259,6 +263,10 @@ impl ScenarioEvent {
                 cluster.network().heal(now);
             }
             ScenarioEvent::SetClock(node, micros) => cluster.set_clock(*node, *micros),
+            ScenarioEvent::ResumeWithClocks(node) => cluster.resume_with_clocks(*node),
+            ScenarioEvent::LeapClocks(node, micros) => {
+                cluster.move_clocks(*node, micros.cast_signed())
+            }
             ScenarioEvent::FlushAll => cluster.flush_all(),
             ScenarioEvent::BackUp => cluster.back_up(),
             ScenarioEvent::PurgeExcept(node) => cluster.purge_except(*node),

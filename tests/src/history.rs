@@ -16,7 +16,7 @@ use annulus_engine::model::{OriginId, Timestamp, TokenRange};
 use annulus_net::wire::fields::{Level, Version};
 
 pub(crate) use self::attempts::{Attempts, BoundedCall, FLOOR_KEPT_NANOS};
-pub(crate) use self::clocks::ClockOffsets;
+pub(crate) use self::clocks::{ClockFaults, ClockOffsets};
 use self::placement::Placement;
 pub use self::placement::Shards;
 
@@ -418,6 +418,7 @@ pub struct History {
     pub(crate) requests: BTreeMap<EventId, Request>,
     /// In the order of time; empty if the clocks are unknown.
     pub(crate) clocks: Vec<ClockOffsets>,
+    pub(crate) clock_faults: ClockFaults,
     pub(crate) placement: Placement,
     pub(crate) attempts: Attempts,
 }
@@ -432,6 +433,7 @@ impl History {
             marks: Vec::new(),
             requests: BTreeMap::new(),
             clocks: Vec::new(),
+            clock_faults: ClockFaults::default(),
             placement: Placement::default(),
             attempts: Attempts::default(),
         }

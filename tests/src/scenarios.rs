@@ -53,6 +53,7 @@ pub const SCENARIOS: &[Scenario] = &[
     cluster("shards", ClusterScenario::draw_with_mixed_shard_counts, 0..16),
     cluster("placement", ClusterScenario::draw_with_placements, 0..12),
     cluster("clocks", ClusterScenario::draw_with_clocks, 0..60),
+    cluster("ttls", ClusterScenario::draw_with_one_wrong_clock, 0..0),
     cluster("restores", ClusterScenario::draw_with_restores, 0..25),
     cluster("drives", ClusterScenario::draw_with_drives, 0..24),
     cluster("breakdowns", ClusterScenario::draw_with_breakdowns, 0..12),

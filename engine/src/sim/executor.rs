@@ -90,6 +90,8 @@ struct Task {
 struct Group {
     /// Added to the wall clock, in microseconds; tests change it.
     wall_offset: i64,
+    /// Added to the monotonic clock, in nanoseconds.
+    steady_offset: i64,
     /// Its tasks are not polled; its timers fire, and take effect when it resumes.
     paused: bool,
 }
@@ -400,6 +402,14 @@ impl Shared {
         }
     }
 
+    fn steady_offset(&self, group: u32) -> i64 {
+        group_of(group, &self.groups.borrow()).map_or(0, |group| group.steady_offset)
+    }
+
+    fn steady_now(&self, group: u32) -> Instant {
+        Instant(self.now.get().0.saturating_add_signed(self.steady_offset(group)))
+    }
+
     fn new_id(&self) -> u64 {
         let id = self.next_id.get();
         self.next_id.set(id + 1);
@@ -431,6 +441,19 @@ impl SimRuntime {
         self.shared.with_group(self.group, |group| group.wall_offset = micros);
     }
 
+    /// Moves the group's monotonic clock, which no task may have read in the time that this takes back.
+    #[doc(hidden)]
+    pub fn jump_steady(&self, nanos: i64) {
+        self.shared.with_group(self.group, |group| group.steady_offset += nanos);
+    }
+
+    /// The true time at which the group's monotonic clock shows `instant`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn true_instant(&self, instant: Instant) -> Instant {
+        Instant(instant.0.saturating_add_signed(-self.shared.steady_offset(self.group)))
+    }
+
     /// True wall time, which no group can read.
     #[must_use]
     pub fn true_wall(&self) -> WallMicros {
@@ -453,7 +476,7 @@ impl Runtime for SimRuntime {
         let clock_reads = self.shared.clock_reads.get() + 1;
         self.shared.clock_reads.set(clock_reads);
         assert!(clock_reads < CLOCK_READS_PER_POLL_MAX, "a task spins and does not yield");
-        self.shared.now.get()
+        self.shared.steady_now(self.group)
     }
 
     fn wall(&self) -> WallMicros {
@@ -465,7 +488,7 @@ impl Runtime for SimRuntime {
         let groups = self.shared.groups.borrow();
         let offset = group_of(self.group, &groups).map_or(0, |group| group.wall_offset);
         HostClocks {
-            steady_us: self.shared.now.get().0 / 1000,
+            steady_us: self.shared.steady_now(self.group).0 / 1000,
             wall: WallMicros(self.true_wall().0.saturating_add_signed(offset)),
         }
     }
@@ -475,7 +498,7 @@ impl Runtime for SimRuntime {
     }
 
     fn sleep_until(&self, deadline: Instant) -> impl Future<Output = ()> + 'static {
-        Sleep { shared: self.shared.clone(), deadline, registered: None }
+        Sleep { shared: self.shared.clone(), group: self.group, deadline, registered: None }
     }
 
     fn yield_now(&self) -> impl Future<Output = ()> + 'static {
@@ -504,22 +527,29 @@ impl Runtime for SimRuntime {
 
 struct Sleep {
     shared: Rc<Shared>,
+    group: u32,
+    /// By the clock of the group.
     deadline: Instant,
-    registered: Option<u64>,
+    /// The key of its timer.
+    registered: Option<(Instant, u64)>,
 }
 
 impl Future for Sleep {
     type Output = ();
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if self.shared.now.get() >= self.deadline {
+        if self.shared.steady_now(self.group) >= self.deadline {
             return Poll::Ready(());
         }
         let id = match self.registered {
-            Some(id) => id,
+            Some(key) => {
+                self.shared.timers.borrow_mut().remove(&key);
+                key.1
+            }
             None => self.shared.new_id(),
         };
-        self.registered = Some(id);
-        let key = (self.deadline, id);
+        let offset = self.shared.steady_offset(self.group);
+        let key = (Instant(self.deadline.0.saturating_add_signed(-offset)), id);
+        self.registered = Some(key);
         self.shared.timers.borrow_mut().insert(key, context.waker().clone());
         Poll::Pending
     }
@@ -527,8 +557,8 @@ impl Future for Sleep {
 
 impl Drop for Sleep {
     fn drop(&mut self) {
-        if let Some(id) = self.registered {
-            self.shared.timers.borrow_mut().remove(&(self.deadline, id));
+        if let Some(key) = self.registered {
+            self.shared.timers.borrow_mut().remove(&key);
         }
     }
 }

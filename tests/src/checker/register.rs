@@ -133,17 +133,17 @@ fn operations(history: &History, key: u32) -> Vec<Operation> {
     found
 }
 
-/// If the event puts a value with a TTL: its expiry, which deletes that value once some clock may have reached its time.
+/// If the event puts a value with a TTL: its expiry, which deletes that value once the clocks that decide may have reached its time.
 fn expiry(history: &History, id: EventId) -> Option<Operation> {
     let event = &history.events[id];
     let Call::Put { value, ttl_ms: ttl_ms @ 1.., .. } = event.call else { return None };
-    let expiry_us =
-        (history.earliest_wall_us(event.invoked, history.stamped_by(id)) / 1000 + ttl_ms) * 1000;
-    // The first time at which the fastest clock has reached it.
+    let start_us = history.earliest_ttl_start_us(event.key, event.invoked, history.stamped_by(id));
+    let expiry_us = (start_us / 1000 + ttl_ms) * 1000;
+    // The first time at which they have.
     let (mut invoked, mut until) = (event.invoked, event.invoked + ttl_ms * 1_000_000);
     while invoked < until {
         let middle = invoked.midpoint(until);
-        match history.latest_wall_us(event.invoked, middle) + 1 < expiry_us {
+        match history.latest_expiry_us(event.key, event.invoked, middle) + 1 < expiry_us {
             true => invoked = middle + 1,
             false => until = middle,
         }

@@ -2,7 +2,8 @@
 //!
 //! Invariant checked: a value has the expiry time that its writer requested, by the clock of some node
 //! during the write. A read does not return the value if the clocks of all nodes have passed that time.
-//! That a value does not disappear earlier is checked by `versions.rs` and
+//! One wrong clock does not excuse an early time of a linearizable value.
+//! That a value does not disappear earlier is checked by `register.rs`, `versions.rs` and
 //! `siblings.rs`, which accept an absence only from then on.
 
 use std::collections::BTreeMap;
@@ -34,7 +35,7 @@ pub fn check(history: &History) -> Vec<Violation> {
             }
             let (from, until) =
                 (history.events[*put].invoked, history.stamped_by(*put).min(event.returned));
-            let earliest = history.earliest_wall_us(from, until) / 1000 + ttl_ms;
+            let earliest = history.earliest_ttl_start_us(event.key, from, until) / 1000 + ttl_ms;
             let latest = history.latest_wall_us(from, until).div_ceil(1000) + ttl_ms;
             if !(earliest..=latest).contains(&seen.expiry_ms) {
                 let what = format!(

@@ -176,6 +176,24 @@ impl HistoryLog {
         self.histories.values_mut().for_each(|history| history.clocks.push(offsets));
     }
 
+    /// The test has set a node's wall clock this far ahead of true time.
+    pub(super) fn note_clock_error(&mut self, node: u32, micros: i64) {
+        self.histories.values_mut().for_each(|history| history.clock_faults.set(node, micros));
+    }
+
+    /// The test has moved all clocks of a node, which keeps that error until it has compared them.
+    pub(super) fn note_clock_shift(&mut self, node: u32, micros: i64) {
+        for history in self.histories.values_mut() {
+            history.clock_faults.shift(node, micros);
+            history.rules.skew_us += micros.unsigned_abs();
+        }
+    }
+
+    /// All nodes have a format version in which promises carry clocks.
+    pub(super) fn note_clocks_in_promises(&mut self) {
+        self.histories.values_mut().for_each(|history| history.clock_faults.are_outvoted = true);
+    }
+
     pub(super) fn note_skew(&mut self, skew_us: u64) {
         for history in self.histories.values_mut() {
             history.rules.skew_us = history.rules.skew_us.max(skew_us);

@@ -515,6 +515,7 @@ impl Host {
         if let Some(until) = drain_until {
             self.timeout = Some(self.timeout.map_or(until, |timeout| timeout.min(until)));
         }
+        self.timeout = self.timeout.map(|it| self.runtime.true_instant(it));
         if ready {
             self.close();
         }

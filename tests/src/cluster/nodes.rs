@@ -4,7 +4,7 @@
 //! Invariant: what a node may have lost, or done late, is marked in the histories.
 
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
-use annulus_engine::model::{ClockState, NodeClock};
+use annulus_engine::model::{ClockState, Instant, NodeClock};
 use annulus_engine::runtime::{Class, Runtime as _};
 use annulus_engine::sim::SimDiskOptions;
 use annulus_engine::sim::{Fault, Rng, Rule};
@@ -159,6 +159,29 @@ impl SimCluster {
         self.set_paused(node, false);
     }
 
+    /// Resumes a paused node whose clocks have stood still, as those of a virtual machine do.
+    pub fn resume_with_clocks(&mut self, node: u32) {
+        let paused = &self.nodes[node as usize];
+        if paused.paused {
+            let micros = self.now().nanos_since(paused.paused_at) / 1000;
+            self.move_clocks(node, -micros.cast_signed());
+            self.resume(node);
+        }
+    }
+
+    /// Moves the wall clock and the monotonic clock of a node together, so that the node sees no step.
+    pub fn move_clocks(&mut self, node: u32, micros: i64) {
+        assert_ne!(node, 0, "the monotonic clock of the first node is the true time of the run");
+        self.history_log.note_clock_shift(node, micros);
+        for host in &mut self.nodes[node as usize].hosts {
+            host.runtime.jump_steady(micros * 1000);
+            // Its timeout has changed.
+            host.timeout =
+                host.timeout.map(|it| Instant(it.0.saturating_add_signed(-micros * 1000)));
+        }
+        self.jump_clock(node, micros);
+    }
+
     fn set_paused(&mut self, number: u32, paused: bool) {
         let now = self.now();
         let node = &mut self.nodes[number as usize];
@@ -193,6 +216,7 @@ impl SimCluster {
     /// Sets a node's wall clock this many microseconds ahead of true time.
     pub fn set_clock(&mut self, node: u32, micros: i64) {
         self.nodes[node as usize].wall_offset = micros;
+        self.history_log.note_clock_error(node, micros);
         // A clock that a majority disagrees with does not affect timestamps.
         let members = self.member_numbers();
         let is_off = |node: &u32| is_far(self.nodes[*node as usize].wall_offset);

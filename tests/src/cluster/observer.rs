@@ -17,6 +17,8 @@ use crate::history::{ClockOffsets, Mark};
 
 /// The format version from which a forwarded write keeps its deadline.
 const TIMED_WRITES_VERSION: u16 = 4;
+/// The format version from which promises carry clocks.
+const PROMISE_CLOCKS_VERSION: u16 = 6;
 
 /// What has been recorded so far.
 #[derive(Default)]
@@ -59,6 +61,9 @@ impl SimCluster {
             None => {
                 // A node on a new disk starts with this schema again.
                 self.history_log.has_timed_writes = schema.level() >= TIMED_WRITES_VERSION;
+                if schema.level() >= PROMISE_CLOCKS_VERSION {
+                    self.history_log.note_clocks_in_promises();
+                }
                 Topology::of_map(node_id(0), map, groups)
             }
         };

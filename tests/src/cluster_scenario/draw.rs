@@ -141,6 +141,7 @@ impl ClusterScenario {
             moves,
             loses_machines,
             steps,
+            clock_incidents: 0,
             backups,
             restore_points: 0,
             rights,

@@ -2,8 +2,11 @@
 //!
 //! Invariant: a wrong clock widens the bounds only while a running node uses it, and never beyond what
 //! [`Rules`](super::Rules) allows. Timestamps never go backwards, so their bound includes all earlier clocks.
+//! The TTLs of linearizable keys have narrower bounds, which the injected faults of a single node never widen.
 
-use super::{History, Mark};
+use std::collections::BTreeMap;
+
+use super::{History, Mark, Mode};
 
 /// How far ahead of its clock a node follows a client's floor.
 const FLOOR_AHEAD_US_MAX: u64 = 375_000;
@@ -16,7 +19,63 @@ pub(crate) struct ClockOffsets {
     pub(crate) highest_us: i64,
 }
 
+/// The errors that the test has injected into the clocks.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClockFaults {
+    /// By node: the lowest and the highest offset from true time that its faults can cause, in microseconds.
+    errors: BTreeMap<u32, (i64, i64)>,
+    /// Whether the format version promises that a majority outvotes one wrong clock.
+    pub(crate) are_outvoted: bool,
+}
+
+impl ClockFaults {
+    pub(crate) fn set(&mut self, node: u32, offset_us: i64) {
+        let (lowest, highest) = self.errors.entry(node).or_default();
+        (*lowest, *highest) = (offset_us.min(*lowest), offset_us.max(*highest));
+    }
+
+    /// The shift adds to any time that the node has kept or adopted.
+    pub(crate) fn shift(&mut self, node: u32, micros: i64) {
+        let (lowest, highest) = self.errors.get(&node).copied().unwrap_or_default();
+        self.set(node, lowest + micros);
+        self.set(node, highest + micros);
+    }
+
+    /// The greatest error that two nodes share, in the direction that `error_of` measures.
+    fn second_greatest_us(&self, error_of: fn(&(i64, i64)) -> i64) -> u64 {
+        let mut errors: Vec<_> = self.errors.values().map(error_of).collect();
+        errors.sort_unstable();
+        errors.into_iter().nth_back(1).map_or(0, i64::unsigned_abs)
+    }
+}
+
 impl History {
+    /// The earliest time at which the TTL of a put can start, if the put is applied between these times.
+    pub(crate) fn earliest_ttl_start_us(&self, key: u32, from: u64, until: u64) -> u64 {
+        let behind_us = self.outvoted_error_us(key, |(lowest, _)| -lowest);
+        let bound = behind_us.map_or(0, |it| self.rules.wall_us(from).saturating_sub(it));
+        self.earliest_wall_us(from, until).max(bound)
+    }
+
+    /// The latest expiry time that can count as reached between these times.
+    pub(crate) fn latest_expiry_us(&self, key: u32, from: u64, until: u64) -> u64 {
+        let ahead_us = self.outvoted_error_us(key, |(_, highest)| *highest);
+        let bound = ahead_us.map_or(u64::MAX, |it| self.rules.wall_us(until) + it);
+        self.latest_wall_us(from, until).min(bound)
+    }
+
+    /// If no single clock decides the key's TTLs: the error that remains. A node can follow a clock that is within the
+    /// allowed offset of its own.
+    fn outvoted_error_us(&self, key: u32, error_of: fn(&(i64, i64)) -> i64) -> Option<u64> {
+        let mut topologies = self.placement.until(key, u64::MAX);
+        let is_outvoted = self.rules.mode == Mode::Register
+            && self.clock_faults.are_outvoted
+            && self.rules.replicas >= 3
+            && topologies.all(|(topology, partition)| topology.replicas(partition).len() >= 3);
+        is_outvoted
+            .then(|| self.clock_faults.second_greatest_us(error_of) + self.rules.max_offset_us)
+    }
+
     /// The earliest wall time that a node has between these times, in microseconds.
     pub(crate) fn earliest_wall_us(&self, from: u64, until: u64) -> u64 {
         let periods = self.clock_periods(from, until);
@@ -73,7 +132,7 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Mode, Rules};
+    use crate::history::Rules;
 
     #[test]
     fn wrong_clock_widens_the_bounds_only_while_it_is_in_use() {

@@ -72,6 +72,21 @@ fn value_expires_once_and_not_before_its_time() {
 }
 
 #[test]
+fn early_expiry_is_excused_only_by_two_wrong_clocks() {
+    const SECOND: u64 = 1_000_000_000;
+    let put = Call::Put { value: 1, ttl_ms: 60_000, after: None, expect: Expect::Absent };
+    for error_us in [100_000_000, -100_000_000] {
+        let mut history =
+            history(&[(0, 1, put, written(1)), (SECOND, SECOND, Call::Get, reading(None))]);
+        (history.rules.skew_us, history.clock_faults.are_outvoted) = (100_000_000, true);
+        history.clock_faults.set(0, error_us);
+        assert_eq!(check_key(&history, 0, STEPS_MAX), Verdict::Impossible(1));
+        history.clock_faults.shift(1, error_us);
+        assert_eq!(check_key(&history, 0, STEPS_MAX), Verdict::Linearizable);
+    }
+}
+
+#[test]
 fn concurrent_writes_need_one_agreed_order() {
     let two = [(0, 10, Call::put(1), written(1)), (0, 10, Call::put(2), written(2))];
     let then = |reads: &[(u64, ValueId)]| {

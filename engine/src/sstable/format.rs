@@ -492,7 +492,12 @@ impl Footer {
             });
         }
         if footer.checksum != footer.expected_checksum(identity.salt) {
-            return Err(if footer.table_id == identity.id.0 {
+            // The damage may be in the ID itself.
+            let with_own_id = Footer { table_id: identity.id.0, ..footer };
+            let is_damaged = footer.table_id == identity.id.0
+                || footer.checksum == with_own_id.expected_checksum(identity.salt)
+                || footer.check(file_len, TableId(footer.table_id)).is_err();
+            return Err(if is_damaged {
                 corrupt(
                     "the footer's checksum does not match its content, table, shard and cluster",
                 )

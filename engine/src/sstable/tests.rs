@@ -253,6 +253,17 @@ fn truncated_empty_or_extended_file_is_refused() {
 }
 
 #[test]
+fn flipped_bit_in_any_byte_of_the_footer_is_damage() {
+    let (bytes, _) = small(Codec::None);
+    for at in bytes.len() - SECTOR..bytes.len() {
+        let mut changed = bytes.clone();
+        changed[at] ^= 1 << (at % 8);
+        let error = open(&MemFile::of(changed)).expect_err("a flipped bit");
+        assert!(matches!(error, Error::Corrupt { .. }), "byte {at}: {error}");
+    }
+}
+
+#[test]
 fn file_of_another_table_shard_or_cluster_is_refused() {
     let (bytes, _) = small(Codec::None);
     let open_as = |identity: TableIdentity| {

@@ -1,9 +1,14 @@
 //! The injection of damage, and the scenario that damages several nodes.
 
 use annulus_engine::model::NamespaceId;
+use annulus_net::wire::fields::Level;
+use annulus_tests::calls::PlannedCall;
+use annulus_tests::checker::{self, Tally};
 use annulus_tests::cluster::{
     Aim, ClusterOptions, Damage, LWW, REGISTERS, SIBLINGS, SimCluster, StoredRecord,
 };
+use annulus_tests::history::{Answer, History};
+use annulus_tests::scenarios::run_feature_seeds;
 
 use crate::regressions::{KEYS, SECOND, check, events, options, put, start, wait, write};
 
@@ -73,4 +78,73 @@ fn node_finds_injected_damage_only_when_it_reads_the_file() {
         check(&mut cluster, options);
         assert!(keys_in(&cluster, LWW, &cluster.stored_records(1)).contains(&7), "{damage:?}");
     }
+}
+
+/// Key 7 is written through node 0 while the `absent` nodes are down. `strike` then injects faults. Returns the history
+/// with a final read, which is altered to find nothing.
+fn history_without_the_write(
+    absent: &[u32],
+    level: Level,
+    strike: impl FnOnce(&mut SimCluster),
+) -> History {
+    let options = ClusterOptions { has_cache: false, ..options(1, 3, LWW) };
+    let mut cluster = start(&options);
+    absent.iter().for_each(|node| cluster.kill(*node));
+    cluster.drive(SECOND);
+    write(&mut cluster, 0, 7..8, PlannedCall { level, ..put(LWW) });
+    flush(&mut cluster);
+    strike(&mut cluster);
+    check(&mut cluster, options);
+    let mut history = cluster.histories().next().expect("the first namespace").1.clone();
+    let read = history.events.iter_mut().rfind(|it| it.key == 7).expect("the final read");
+    let Answer::Values(reading) = &mut read.answer else { panic!("{read:?}") };
+    reading.values.clear();
+    history
+}
+
+fn damage_key(nodes: &[u32]) -> impl FnOnce(&mut SimCluster) {
+    move |cluster| {
+        for node in nodes {
+            assert_ne!(cluster.damage(*node, Damage::Block, Aim::Key(LWW, 7)), []);
+        }
+    }
+}
+
+#[test]
+fn damage_excuses_a_lost_write_only_if_it_destroys_every_copy() {
+    let is_excused = |absent: &[u32], level, damaged: &[u32]| {
+        let history = history_without_the_write(absent, level, damage_key(damaged));
+        let is_excused = checker::check(&history).is_empty();
+        assert!(!is_excused || Tally::of(&history).reads_excused_by_damage.unproved > 0);
+        is_excused
+    };
+    assert!(is_excused(&[1, 2], Level::ONE, &[0]));
+    assert!(!is_excused(&[], Level::ONE, &[0]), "the write has reached the other replicas");
+    assert!(is_excused(&[2], Level::Quorum, &[0, 1]));
+    assert!(!is_excused(&[2], Level::Quorum, &[0]), "node 1 has it");
+    assert!(!is_excused(&[], Level::Quorum, &[0, 1]), "node 2 has it");
+}
+
+#[test]
+fn damage_in_the_range_of_a_key_does_not_excuse_the_loss_of_its_intact_copy() {
+    let history = history_without_the_write(&[2], Level::Quorum, |cluster| {
+        // The range of the new table includes key 7.
+        write(cluster, 0, 8..KEYS, put(LWW));
+        cluster.flush(1, 0);
+        cluster.drive(SECOND / 10);
+        damage_key(&[0])(cluster);
+        cluster.damage(1, Damage::Footer, Aim::Key(LWW, 8));
+        assert!(keys_in(cluster, LWW, &cluster.stored_records(1)).contains(&7));
+    });
+    assert_ne!(checker::check(&history), []);
+}
+
+#[test]
+#[ignore = "slow"]
+fn guarantees_hold_with_damage_on_several_nodes() {
+    let stats = run_feature_seeds("holes");
+    let (several, losses) = (|it: &&_| matches!(it, (2.., _)), |it: &&_| matches!(it, (_, 1..)));
+    let damage: Vec<(usize, usize)> = stats.iter().map(|it| it.damage).collect();
+    assert!(3 * damage.iter().filter(several).count() > damage.len(), "{damage:?}");
+    assert!(damage.iter().filter(losses).count() > 1, "{damage:?}");
 }

@@ -2,13 +2,12 @@
 //!
 //! The loads make most seeds show the bug, so that the tests survive changes of timing.
 
-use annulus_engine::model::{Token, TokenRange};
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_tests::calls::{CallMix, PlannedCall, Target, Verb};
 use annulus_tests::checker::{Violation, versions};
 use annulus_tests::cluster::{ClusterOptions, LWW, PlantedBug, REGISTERS, SIBLINGS, SimCluster};
 use annulus_tests::cluster_scenario::ClusterScenario;
-use annulus_tests::history::{Answer, Call, Event, Mark, Shards, origin_of};
+use annulus_tests::history::{Answer, Call, Event, Mark, Shards};
 use annulus_tests::network::NetworkConditions;
 
 const MS: u64 = 1_000_000;
@@ -133,28 +132,6 @@ fn lost_write_is_excused_only_by_a_shard_that_can_have_held_it() {
         versions::check(&history).is_empty()
     });
     assert_eq!(excuses.count(), 3);
-    let origin = history.events[0].receipt().unwrap().version.dot.origin;
-    for (node, acks) in (0..5).flat_map(|node| [(node, 1), (node, 2)]) {
-        let (mut history, range) = (history.clone(), TokenRange::FULL);
-        let Answer::Written(receipt) = &mut history.events[0].answer else {
-            panic!("the put failed")
-        };
-        (receipt.acks, receipt.primary, receipt.durable) = (acks, acks, acks);
-        history.marks = vec![Mark::Damaged { node, range, at }];
-        let is_only_copy = acks == 1 && origin_of(node) == origin;
-        assert_eq!(versions::check(&history).is_empty(), is_only_copy, "node {node}, {acks} acks");
-    }
-    let pairs = (0..5).flat_map(|damaged| (0..5).map(move |other| (damaged, other)));
-    let excuses = pairs.filter(|&(damaged, other)| {
-        let range = TokenRange { first: Token(0), last: Token(u64::MAX) };
-        let earlier = Mark::DiskLost { node: other, at: history.events[0].invoked - 1 };
-        history.marks = vec![earlier, Mark::Damaged { node: damaged, range, at }];
-        versions::check(&history).is_empty()
-    });
-    let (of_coordinator, of_others): (Vec<_>, Vec<_>) =
-        excuses.partition(|(damaged, _)| origin_of(*damaged) == origin);
-    assert_eq!(of_coordinator.len(), 5, "it had the only copy");
-    assert_eq!(of_others.len(), 2 * 2, "both nodes must be replicas");
 }
 
 /// Clients retry a write that was not answered. If the retry has another idempotency key, the write is applied twice.

@@ -97,13 +97,15 @@ pub struct PlannedCall {
 pub struct Calls {
     rng: Rng,
     mix: CallMix,
+    /// Whether every call is a get.
+    pub(crate) is_read_only: bool,
 }
 
 impl Calls {
     /// The calls for this seed.
     #[must_use]
     pub fn new(seed: u64, mix: CallMix) -> Calls {
-        Calls { rng: Rng::new(seed ^ 0xCA11), mix }
+        Calls { rng: Rng::new(seed ^ 0xCA11), mix, is_read_only: false }
     }
 
     /// The mix that the calls are drawn from.
@@ -126,6 +128,9 @@ impl Calls {
                 break;
             }
             lot -= weight;
+        }
+        if self.is_read_only {
+            verb = Verb::Get;
         }
         let is_lasting = key.is_multiple_of(3);
         if is_lasting && verb == Verb::Delete {

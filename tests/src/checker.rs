@@ -18,6 +18,7 @@
 //! | `ttl.rs`        | a value expires at its expiry time and not earlier                  |
 //! | `register.rs`   | linearizability                                                     |
 //! | `attempts.rs`   | no attempt of a hedged write contradicts the result of its call     |
+//! | `recorded.rs`   | the schema records the real losses, and no others                   |
 //! | `converge.rs`   | all replicas are equal after healing                                |
 //!
 //! `redis.rs` checks the calls of Redis clients, which have a history of their own. `feed.rs` checks the
@@ -32,6 +33,7 @@ pub mod levels;
 pub(crate) mod losses;
 pub mod order;
 pub mod origin;
+pub(crate) mod recorded;
 pub mod redis;
 pub mod register;
 pub(crate) mod restore;
@@ -47,7 +49,9 @@ mod visibility;
 
 use std::fmt;
 
-use crate::history::{Answer, Call, EventId, History, Mode, Reading, Receipt, Seen};
+use crate::history::{
+    Answer, Call, EventId, History, KeyOnDisk, Mark, Mode, Reading, Receipt, Seen,
+};
 pub use converge::{Dump, Held};
 pub use tally::{Share, Tally};
 
@@ -80,6 +84,7 @@ pub fn check(history: &History) -> Vec<Violation> {
     let mut found = attempts::check(history);
     found.extend(origin::check(history));
     found.extend(ttl::check(history));
+    found.extend(recorded::check(history));
     match history.rules.mode {
         Mode::Lww => {
             found.extend(levels::check(history));
@@ -146,6 +151,16 @@ pub fn describe(history: &History, key: u32) -> String {
     }
     for mark in &history.marks {
         let _ = writeln!(text, "      {mark:?}");
+        if let Mark::Damaged { fault, .. } = mark
+            && let Some(damage) = history.damage[*fault].keys.get(&key)
+        {
+            let destroyed = damage.destroyed.map(|it| it.to_string());
+            let _ = writeln!(text, "        destroyed: {destroyed:?}");
+            for KeyOnDisk { node, is_replica, writes, .. } in &damage.disks {
+                let writes: Vec<_> = writes.iter().map(ToString::to_string).collect();
+                let _ = writeln!(text, "        node {node}, replica {is_replica}: {writes:?}");
+            }
+        }
     }
     text
 }

@@ -21,7 +21,7 @@
 //! `async` functions, `monitor.rs` the faults and the readiness of nodes.
 //! `observer.rs` records what clients cannot see, and `planted.rs` has bugs that test the checkers.
 //! `drives.rs` has the faults of single drives, and `hedging.rs` the clients that hedge.
-//! `damage.rs` damages files, and `survey.rs` finds the records that a disk still has.
+//! `damage.rs` damages files, and `survey.rs` finds the records that a disk still has. `recovery.rs` accepts losses.
 //! Nodes are numbered from 0; as origins of writes, from 1.
 
 mod archive_faults;
@@ -49,6 +49,7 @@ mod operator;
 mod options;
 mod planted;
 mod point_in_time;
+mod recovery;
 mod redis;
 mod restores;
 mod scans;
@@ -64,7 +65,7 @@ use std::rc::Rc;
 
 pub use self::scans::ScanMix;
 use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
-use annulus_engine::model::{Instant, NamespaceId};
+use annulus_engine::model::{Instant, NamespaceId, Token};
 use annulus_engine::options::{Durability, Options};
 use annulus_engine::runtime::Runtime as _;
 use annulus_engine::shard::Shard;
@@ -175,6 +176,9 @@ pub struct SimCluster {
     /// Those of them that have not been admitted since, each with the time of its copy.
     unadmitted: BTreeMap<u32, u64>,
     drives: drives::Drives,
+    /// The key at which the last damage aimed.
+    last_victim: (NamespaceId, Token),
+    recovery: recovery::Recovery,
     copies_refused: u64,
     archive: archives::Archive,
     history_log: HistoryLog,
@@ -352,6 +356,8 @@ impl SimCluster {
             restored: BTreeSet::new(),
             unadmitted: BTreeMap::new(),
             drives: drives::Drives::default(),
+            last_victim: (LWW, Token::MIN),
+            recovery: recovery::Recovery::default(),
             copies_refused: 0,
             archive: archives::Archive::default(),
             history_log,
@@ -509,6 +515,12 @@ impl SimCluster {
         self.hedging.set_quiet(true);
     }
 
+    /// Lets the clients of single keys only read, until they resume.
+    pub(crate) fn end_writes(&mut self) {
+        self.clients.iter_mut().for_each(|client| client.calls.is_read_only = true);
+        self.hedging.set_quiet(true);
+    }
+
     /// Stops clients from starting calls; calls in progress continue.
     pub fn quiet(&mut self) {
         self.quiet_clients();
@@ -520,7 +532,7 @@ impl SimCluster {
 
     /// Lets clients make calls again.
     pub fn resume_clients(&mut self) {
-        self.drives.accepts_losses = false;
+        self.ignore_losses();
         let now = self.now();
         for client in &mut self.clients {
             client.wake(now);

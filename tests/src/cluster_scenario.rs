@@ -12,6 +12,8 @@ mod clocks;
 mod draw;
 mod drives;
 mod hedges;
+mod holes;
+mod incident;
 mod locks;
 mod pipelines;
 mod tables;
@@ -20,7 +22,9 @@ use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::sim::Rng;
 
 use crate::checker::{Tally, Violation, describe};
-use crate::cluster::{BackupStats, ClusterOptions, DriveStats, HedgeStats, REGISTERS, SimCluster};
+use crate::cluster::{
+    BackupStats, ClusterOptions, DriveStats, FeedOptions, HedgeStats, REGISTERS, SimCluster,
+};
 use crate::fault_plan::{self, ScenarioEvent, Severity};
 
 const MS: u64 = 1_000_000;
@@ -56,6 +60,12 @@ pub struct ClusterScenario {
     pub restores: u64,
     /// Incidents of single drives per chapter.
     pub drive_incidents: u64,
+    /// Incidents of damaged tables and logs per chapter.
+    pub damage_incidents: u64,
+    /// How long the operator refuses to accept a loss after the faults have ended, in nanoseconds.
+    pub hesitation_nanos: u64,
+    /// The change feeds that [`ClusterScenario::run`] mirrors.
+    pub feeds: Option<FeedOptions>,
     /// Flushes of each shard per chapter. If there are any, tables are also compacted and damaged.
     pub flushes: u64,
     /// Number of placement changes per chapter, and the choices: replicas in either data centre.
@@ -101,6 +111,8 @@ pub struct ScenarioStats {
     pub copies_refused: u64,
     /// What has become of lost and copied drives.
     pub drives: DriveStats,
+    /// Faults that have destroyed records, and the losses that the nodes have recorded.
+    pub damage: (usize, usize),
     /// The races that hedging clients have reached.
     pub hedges: HedgeStats,
     /// Writes of the restricted user that were accepted, and those that were refused.
@@ -122,6 +134,9 @@ impl ClusterScenario {
     /// A description of the violations.
     pub fn run(&self) -> Result<ScenarioStats, String> {
         let mut cluster = SimCluster::new(&self.options);
+        if let Some(feeds) = self.feeds {
+            cluster.add_feeds(feeds);
+        }
         self.start_all(&mut cluster)?;
         self.run_on(&mut cluster)
     }
@@ -178,6 +193,7 @@ impl ClusterScenario {
             plan.extend(self.draw_clock_incidents(&mut rng));
             plan.extend(self.draw_changes(&mut rng));
             plan.extend(self.draw_drive_incidents(&mut rng));
+            plan.extend(self.draw_damage_incidents(&mut rng));
             plan.extend(self.draw_table_events(&mut rng));
             if upgrades {
                 plan.extend(
@@ -218,6 +234,7 @@ impl ClusterScenario {
             moves: cluster.moves_of_copies(),
             copies_refused: cluster.copies_refused(),
             drives: cluster.drive_stats(),
+            damage: cluster.damage_counts(),
             hedges: cluster.hedge_stats(),
             restricted_writes: cluster.restricted_writes(),
             restores: cluster.restores(),
@@ -421,6 +438,7 @@ impl ClusterScenario {
         cluster.end_changes();
         cluster.quiet();
         cluster.heal();
+        cluster.refuse_losses(self.hesitation_nanos);
         // A power cut takes effect during a disk operation that may have begun earlier.
         cluster.drive(self.options.disk_nanos_max);
         self.start_all(cluster)?;
@@ -449,6 +467,12 @@ impl ClusterScenario {
             // No shard serves during the comparison, so a call in progress would miss its deadline.
             cluster.drive_until(until, SimCluster::are_clients_idle);
             differences = cluster.differences();
+            let damage = cluster.lasting_damage();
+            // Some rebuilds need the newest format version.
+            if !damage.is_empty() && millis > 2_000 && !cluster.is_finalized() {
+                cluster.finalize();
+            }
+            differences.extend(damage);
             if differences.is_empty() {
                 break;
             }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use annulus_engine::model::Instant;
 use annulus_engine::sim::{Fault, Op, Rng, Rule};
 
-use crate::cluster::{DriveEvent, SimCluster};
+use crate::cluster::{Aim, Damage, DriveEvent, SimCluster};
 use crate::network::NetworkConditions;
 
 const MS: u64 = 1_000_000;
@@ -72,8 +72,14 @@ pub enum ScenarioEvent {
     Lull(u64),
     /// The rule applies to a shard's disk.
     Disk(u32, u32, Rule),
-    /// A bit of one of the node's tables changes for good, and the node begins a scrub. The number selects the bit.
-    DamageTable(u32, u64),
+    /// A table or the log of the node is damaged.
+    Damage(u32, Damage, Aim),
+    /// The node scans its partitions, and so finds damage.
+    Discover(u32),
+    /// The node reads all its data, and compares it with the other replicas.
+    Scrub(u32),
+    /// From now on, an operator accepts the losses that nodes report.
+    AttendToLosses,
     /// The faults of a shard's disk end.
     HealDisk(u32, u32),
     /// Each disk of the node gets this size in bytes.
@@ -84,6 +90,8 @@ pub enum ScenarioEvent {
     CompactAll,
     /// Clients stop making calls, or continue.
     Quiet(bool),
+    /// Clients make no more writes until they resume.
+    ReadOnly,
     /// A new node joins the cluster.
     Join,
     /// The node leaves the cluster.
@@ -284,7 +292,11 @@ impl ScenarioEvent {
             ScenarioEvent::Disk(node, shard, rule) => {
                 cluster.inject_disk_fault(*node, *shard, rule.clone())
             }
-            ScenarioEvent::DamageTable(node, choice) => cluster.damage_table(*node, *choice),
+            ScenarioEvent::Damage(node, damage, aim) => _ = cluster.damage(*node, *damage, *aim),
+            ScenarioEvent::Discover(node) => cluster.discover_damage(*node),
+            ScenarioEvent::Scrub(node) => cluster.start_repair(*node, true),
+            ScenarioEvent::AttendToLosses => cluster.attend_to_losses(),
+            ScenarioEvent::ReadOnly => cluster.end_writes(),
             ScenarioEvent::HealDisk(node, shard) => cluster.heal_disk(*node, *shard),
             ScenarioEvent::SetCapacity(node, bytes) => (0..cluster.shard_count(*node))
                 .for_each(|shard| cluster.disk(*node, shard).set_capacity(*bytes)),

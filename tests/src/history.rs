@@ -8,15 +8,17 @@
 
 mod attempts;
 mod clocks;
+mod damage;
 mod placement;
 
 use std::collections::BTreeMap;
 
-use annulus_engine::model::{OriginId, Timestamp, TokenRange};
+use annulus_engine::model::{OriginId, Timestamp};
 use annulus_net::wire::fields::{Level, Version};
 
 pub(crate) use self::attempts::{Attempts, BoundedCall, FLOOR_KEPT_NANOS};
 pub(crate) use self::clocks::{ClockFaults, ClockOffsets};
+pub(crate) use self::damage::{DamageReport, KeyDamage, KeyOnDisk, RecordedLoss};
 use self::placement::Placement;
 pub use self::placement::Shards;
 
@@ -316,16 +318,16 @@ pub enum Mark {
         /// The time.
         at: u64,
     },
-    /// A node has found that it cannot read the records of some tokens.
+    /// A table or the log of a node was damaged. The node may not know that yet.
     Damaged {
         /// The node.
         node: u32,
-        /// The tokens.
-        range: TokenRange,
+        /// The number of the fault, from 0.
+        fault: usize,
         /// The time.
         at: u64,
     },
-    /// All lost shards and damaged ranges of a node have been copied from the other replicas.
+    /// All lost shards of a node have been copied from the other replicas.
     Rebuilt {
         /// The node.
         node: u32,
@@ -421,6 +423,10 @@ pub struct History {
     pub(crate) clock_faults: ClockFaults,
     pub(crate) placement: Placement,
     pub(crate) attempts: Attempts,
+    /// By the number in [`Mark::Damaged`].
+    pub(crate) damage: Vec<DamageReport>,
+    /// The losses in any schema.
+    pub(crate) recorded_losses: Vec<RecordedLoss>,
 }
 
 impl History {
@@ -436,6 +442,8 @@ impl History {
             clock_faults: ClockFaults::default(),
             placement: Placement::default(),
             attempts: Attempts::default(),
+            damage: Vec::new(),
+            recorded_losses: Vec::new(),
         }
     }
 

@@ -59,6 +59,14 @@ impl SimDisk {
         SimDisk::with_names(runtime, self.shared.options, names, self.shared.next_inode.get())
     }
 
+    /// If a test has damaged files since the last call: the durable copy from before that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn take_undamaged_onto(&self, runtime: &SimRuntime) -> Option<SimDisk> {
+        let names = self.shared.undamaged.take()?;
+        Some(SimDisk::with_names(runtime, self.shared.options, names, self.shared.next_inode.get()))
+    }
+
     /// From now on, each open reports a random alignment from 512 to 4,096 bytes, also after a
     /// crash or a fork.
     #[doc(hidden)]
@@ -225,6 +233,7 @@ impl SimDisk {
     /// fork, until the sector is written again.
     #[doc(hidden)]
     pub fn break_sector(&self, path: &Path, offset: u64) {
+        self.keep_undamaged();
         self.inode(path).borrow_mut().make_unreadable(to_usize(offset));
     }
 
@@ -262,7 +271,13 @@ impl SimDisk {
     }
 
     fn damage(&self, path: &Path, damage: impl Fn(&mut Vec<u8>)) {
+        self.keep_undamaged();
         self.inode(path).borrow_mut().damage(damage);
+    }
+
+    fn keep_undamaged(&self) {
+        let mut undamaged = self.shared.undamaged.borrow_mut();
+        undamaged.get_or_insert_with(|| self.shared.names.borrow().durable_copy());
     }
 
     fn inode(&self, path: &Path) -> InodeRef {

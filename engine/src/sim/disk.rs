@@ -66,6 +66,8 @@ pub(super) struct Shared {
     pub(super) quota: Cell<u64>,
     pub(super) rng: RefCell<Rng>,
     pub(super) names: RefCell<Names>,
+    /// See [`SimDisk::take_undamaged_onto`].
+    pub(super) undamaged: RefCell<Option<Names>>,
     /// Every file that has a name or an open handle.
     pub(super) inodes: RefCell<Vec<Weak<RefCell<Inode>>>>,
     pub(super) next_inode: Cell<u64>,
@@ -147,6 +149,7 @@ impl SimDisk {
                 quota: Cell::new(u64::MAX),
                 rng: RefCell::new(Rng::new(options.seed ^ 0x0D15_C000_0000_0001)),
                 names: RefCell::new(names),
+                undamaged: RefCell::default(),
                 inodes: RefCell::new(inodes),
                 next_inode: Cell::new(next_inode),
                 descriptors: RefCell::default(),

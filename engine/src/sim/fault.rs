@@ -76,6 +76,14 @@ impl Rule {
         self.fault
     }
 
+    /// Whether it makes reads fail or return wrong bytes, as damage does.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn spoils_reads(&self) -> bool {
+        self.op.is_none_or(|op| op == Op::Read)
+            && matches!(self.fault, Fault::Eio | Fault::FlipBit | Fault::Misdirect(_))
+    }
+
     /// Applies to the `nth` operation of this kind, counted from 1, once.
     #[must_use]
     pub fn nth(op: Op, nth: u64, fault: Fault) -> Rule {

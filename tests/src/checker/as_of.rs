@@ -29,13 +29,7 @@ pub fn check(history: &History) -> Vec<Violation> {
             write.version.is_some_and(|version| is_at_or_below(version, reading.as_of))
         });
         for write in covered.filter(|write| write.survives(event.returned)) {
-            let what = match rules.mode {
-                Mode::Siblings => missing(history, &replacements, event, reading, write),
-                Mode::Lww | Mode::Register => {
-                    misses(history, writes, event.returned, reading.winner(), write)
-                }
-            };
-            if let Some(what) = what {
+            if let Some(what) = missing(history, &replacements, writes, event, reading, write) {
                 let what = format!(
                     "{what}; as_of {:?} covers event {} of {:?}",
                     reading.as_of,
@@ -50,13 +44,18 @@ pub fn check(history: &History) -> Vec<Violation> {
     found
 }
 
-fn missing(
+/// What is wrong with a read that must reflect this one of the key's writes.
+pub(super) fn missing(
     history: &History,
     replacements: &Replacements<'_>,
+    writes: &[Write],
     event: &Event,
     reading: &Reading,
     write: &Write,
 ) -> Option<String> {
+    if history.rules.mode != Mode::Siblings {
+        return misses(history, writes, event.returned, reading.winner(), write);
+    }
     let version = write.version?;
     let excused = write.value.is_none()
         || reading.shows(version)

@@ -13,6 +13,7 @@ use annulus_net::wire::changes::Exceptions;
 use annulus_net::wire::fields::Version;
 
 use super::ledger::{Ledger, Write};
+use super::losses::KeyFaults;
 use super::{Violation, origin, register};
 use crate::history::{Answer, Call, Event, History, Mark, Reading, Seen, origin_of};
 
@@ -60,16 +61,18 @@ pub(crate) fn check_chosen(history: &History, deliveries: &BTreeMap<Seen, u64>) 
     found.map(of_feed).collect()
 }
 
-/// The keys with a write that may have been lost with its only disks, and that no surviving write has replaced.
-pub(crate) fn keys_with_lost_writes(history: &History) -> impl Iterator<Item = u32> {
-    let ledger = Ledger::of(history);
-    let is_any_disk_lost = history.marks.iter().any(|mark| mark.disks_gone().is_some());
-    history.placement.tokens.keys().copied().filter(move |key| {
-        let (kept, lost): (Vec<_>, Vec<_>) =
-            ledger.of_key(*key).iter().partition(|it| it.survives(u64::MAX));
-        let newest = kept.iter().filter_map(|write| write.version).max().unwrap_or_default();
-        is_any_disk_lost && lost.iter().any(|write| write.may_win(history, newest, u64::MAX))
-    })
+/// Whether a mirror may keep this version of a key, although the replicas have lost it. The nodes can detect a loss, and
+/// refuse the cursor, only if the write was on two disks.
+pub(crate) fn may_keep_lost_write(history: &History, key: u32, kept: Version) -> bool {
+    let has_lost_data = history.marks.iter().any(|mark| mark.disks_gone().is_some())
+        || KeyFaults::of(history, key).is_damaged(0..=u64::MAX);
+    let is_lost_unnoticed = |write: &Write| {
+        write.version.is_none_or(|version| version == kept)
+            && write.receipt.is_none_or(|receipt| receipt.durable < 2)
+            && write.may_win(history, kept, u64::MAX)
+            && !write.survives(u64::MAX)
+    };
+    has_lost_data && Ledger::of(history).of_key(key).iter().any(is_lost_unnoticed)
 }
 
 /// The origin of a linearizable write that was replaced within its proposal has a count in its upper bits.

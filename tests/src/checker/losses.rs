@@ -1,15 +1,21 @@
 //! What the faults of a run may have cost each write.
 //!
 //! Invariant: a fault counts against a write only if it struck a shard that can have held the write, and only until that
-//! shard was rebuilt. A node that leaves cleanly costs nothing.
+//! shard was rebuilt. A node that leaves cleanly costs nothing. Damage counts only if it destroyed the node's copy of the
+//! write, and never while the survey after it shows an intact copy on another member.
 
-use crate::history::{Event, History, Mark, Receipt, origin_of};
+use std::ops::RangeInclusive;
+
+use annulus_net::wire::fields::Version;
+
+use crate::history::{History, KeyDamage, KeyOnDisk, Mark, Mode, Receipt, origin_of};
 
 /// The marks that concern one key.
 #[derive(Debug)]
 pub(crate) struct KeyFaults<'h> {
     history: &'h History,
-    /// Each with whether its node may be a replica of the key. A loss of the key's shard or block appears as [`Mark::DiskLost`].
+    key: u32,
+    /// Each with whether its node may be a replica of the key. A loss of the key's shard appears as [`Mark::DiskLost`].
     marks: Vec<(Mark, bool)>,
 }
 
@@ -22,21 +28,28 @@ pub(crate) struct Copies {
     pub(crate) replicas: u8,
     /// The same, plus the replicas that serve no read until they have fetched the write again.
     pub(crate) readable: u8,
+    /// On nodes without damage in the key's range.
+    pub(crate) undamaged: u8,
 }
 
 /// The copies of a write over time.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Survival(Vec<(u64, Copies)>);
+pub(crate) struct Survival {
+    periods: Vec<(u64, Copies)>,
+    /// When it may have lost its last copy, if damage destroyed one and no disk was rolled back.
+    pub(super) lost_to_damage_at: Option<u64>,
+}
 
 impl Survival {
     /// The fewest copies between these times.
     pub(crate) fn during(&self, from: u64, until: u64) -> Copies {
-        let first = self.0.partition_point(|(since, _)| *since < from).saturating_sub(1);
-        let periods = self.0[first..].iter().take_while(|(since, _)| *since <= until);
+        let first = self.periods.partition_point(|(since, _)| *since < from).saturating_sub(1);
+        let periods = self.periods[first..].iter().take_while(|(since, _)| *since <= until);
         let fewer = |one: Copies, other: Copies| Copies {
             total: one.total.min(other.total),
             replicas: one.replicas.min(other.replicas),
             readable: one.readable.min(other.readable),
+            undamaged: one.undamaged.min(other.undamaged),
         };
         periods.map(|(_, copies)| *copies).reduce(fewer).unwrap_or_default()
     }
@@ -45,42 +58,19 @@ impl Survival {
 impl<'h> KeyFaults<'h> {
     pub(crate) fn of(history: &'h History, key: u32) -> KeyFaults<'h> {
         let placement = &history.placement;
-        let loser = |mark: &Mark| match *mark {
-            Mark::Damaged { node, range, .. } => {
-                range.contains(*placement.tokens.get(&key)?).then_some(node)
-            }
-            Mark::ShardsLost { shards, .. } if !placement.may_be_on(key, shards) => None,
-            _ => mark.disks_gone().map(|(node, _)| node),
-        };
-        let may_hold = |node, at| {
-            let writes = history.events.iter().filter(|it| it.key == key && it.invoked <= at);
-            let has_hint =
-                |it: &Receipt| it.version.dot.origin == origin_of(node) || it.acks > it.primary;
-            placement.may_be_replica(key, node, at)
-                || writes.filter_map(Event::receipt).any(has_hint)
-        };
-        // Damage alone is no loss of a replica, which must refuse reads until it has the records again.
-        let has_other_loss = |node, at| {
-            history.marks.iter().any(|mark| {
-                loser(mark).is_some_and(|it| it != node && may_hold(it, mark.time()))
-                    && history.converged_before(mark.time()) == history.converged_before(at)
-            })
-        };
         let marks = history.marks.iter().filter_map(|mark| {
             let mark = match *mark {
-                Mark::ShardsLost { .. } | Mark::Damaged { .. } if loser(mark).is_none() => {
+                Mark::Damaged { fault, .. } if !history.is_in_damage(key, fault) => return None,
+                Mark::ShardsLost { shards, .. } if !placement.may_be_on(key, shards) => {
                     return None;
                 }
-                Mark::Damaged { node, at, .. } if !has_other_loss(node, at) => *mark,
-                Mark::ShardsLost { node, at, .. } | Mark::Damaged { node, at, .. } => {
-                    Mark::DiskLost { node, at }
-                }
+                Mark::ShardsLost { node, at, .. } => Mark::DiskLost { node, at },
                 other => other,
             };
             let is_replica = |node| placement.may_be_replica(key, node, mark.time());
             Some((mark, mark.node().is_none_or(is_replica)))
         });
-        KeyFaults { history, marks: marks.collect() }
+        KeyFaults { history, key, marks: marks.collect() }
     }
 
     /// Follows a write that began at `invoked`, and had the copies of the receipt at `acked`.
@@ -89,17 +79,18 @@ impl<'h> KeyFaults<'h> {
         let mut periods = vec![(0, losses.copies(receipt))];
         for &(mark, is_replica) in &self.marks {
             let is_origin = mark.node().map(origin_of) == Some(receipt.version.dot.origin);
-            if !is_replica && !is_origin && receipt.acks == receipt.primary {
+            let (node, at) = (mark.node().map_or(0, bit), mark.time());
+            let can_have_acked = is_replica || is_origin || receipt.acks > receipt.primary;
+            if !can_have_acked && !matches!(mark, Mark::Damaged { .. }) && !losses.is_holder(node) {
                 continue;
             }
-            let (node, at) = (mark.node().map_or(0, bit), mark.time());
             let is_within = |nanos| at <= self.delayed(mark.node(), invoked, acked + nanos);
             let window_nanos = self.history.rules.window_nanos;
             match mark {
                 // The node acknowledges writes until it learns of its removal. Once it has left, no other node sends it any.
                 Mark::GivenUp { node: removed, .. } => {
                     if is_origin || !self.has_left(removed, invoked) {
-                        losses.emptied |= node;
+                        losses.empty(node);
                     }
                 }
                 _ if at < invoked => continue,
@@ -109,9 +100,14 @@ impl<'h> KeyFaults<'h> {
                 Mark::Killed { .. } if is_within(window_nanos) => losses.cached |= node,
                 Mark::Crashed { .. } if is_within(window_nanos) => losses.crashed |= node,
                 Mark::Crashed { .. } => losses.crashed |= node & losses.cached,
-                Mark::DiskLost { .. } => losses.emptied |= node,
-                // No other node was required to have the write.
-                Mark::Damaged { .. } if is_origin && receipt.acks == 1 => losses.emptied |= node,
+                Mark::DiskLost { .. } => losses.empty(node),
+                Mark::Damaged { node, fault, .. } => {
+                    let Some(damage) = self.damage(fault) else { continue };
+                    losses.damage(self.history, node, damage, receipt.version);
+                    if !can_have_acked {
+                        losses.destroyed &= !bit(node);
+                    }
+                }
                 Mark::RolledBack { .. } => losses.rolled_back |= node,
                 Mark::Rebuilt { .. } | Mark::Left { .. }
                     if acked + window_nanos < at && losses.copies(receipt).replicas > 0 =>
@@ -128,7 +124,30 @@ impl<'h> KeyFaults<'h> {
                 break;
             }
         }
-        Survival(periods)
+        let (at, copies) = *periods.last().expect("it began with one");
+        let is_lost = copies.total == 0 && losses.destroyed != 0 && losses.rolled_back == 0;
+        Survival { periods, lost_to_damage_at: is_lost.then_some(at) }
+    }
+
+    fn damage(&self, fault: usize) -> Option<&'h KeyDamage> {
+        self.history.damage[fault].keys.get(&self.key)
+    }
+
+    /// Whether the key was in a range that was damaged in this period, on any node.
+    pub(crate) fn is_damaged(&self, period: RangeInclusive<u64>) -> bool {
+        self.marks
+            .iter()
+            .any(|(it, _)| matches!(it, Mark::Damaged { at, .. } if period.contains(at)))
+    }
+
+    /// Whether it was, and every replica was damaged there or lost its data in this period.
+    pub(crate) fn is_damaged_everywhere(&self, period: RangeInclusive<u64>) -> bool {
+        let struck = self.marks.iter().filter_map(|&(mark, is_replica)| {
+            let is_loss = matches!(mark, Mark::Damaged { .. }) || mark.disks_gone().is_some();
+            mark.node().filter(|_| is_replica && is_loss && period.contains(&mark.time()))
+        });
+        count(struck.fold(0, |nodes, node| nodes | bit(node))) >= self.history.rules.replicas
+            && self.is_damaged(period)
     }
 
     /// The time of each loss of a replica's data, and how many replicas lack their data then.
@@ -152,11 +171,7 @@ impl<'h> KeyFaults<'h> {
     /// loss of a majority, or an undetected copy. The value that a copy has forgotten can also return.
     pub(super) fn reversions(&self) -> Vec<u64> {
         let mut times = Vec::new();
-        let mut losses: Vec<u64> = self
-            .replica_losses()
-            .filter(|(_, lost)| *lost > self.history.rules.replicas / 2)
-            .map(|it| it.0)
-            .collect();
+        let mut losses = self.majority_losses();
         for (mark, is_replica) in &self.marks {
             match *mark {
                 Mark::LossAccepted { at } => {
@@ -168,6 +183,38 @@ impl<'h> KeyFaults<'h> {
                 }
                 Mark::RolledBack { at, .. } if *is_replica => times.extend([at, at]),
                 _ => {}
+            }
+        }
+        times
+    }
+
+    /// The times at which a majority of the replicas may have lost the newest record of a linearizable key.
+    fn majority_losses(&self) -> Vec<u64> {
+        let (mut emptied, mut damaged, mut destroyed, mut times) = (0, 0, None, Vec::new());
+        for (mark, _) in self.marks.iter().filter(|(_, is_replica)| *is_replica) {
+            let mut is_loss = mark.disks_gone().is_some();
+            match *mark {
+                Mark::DiskLost { node, .. } | Mark::GivenUp { node, .. } => emptied |= bit(node),
+                Mark::Damaged { node, fault, .. } if self.history.damage[fault].is_in_log => {
+                    (damaged, is_loss) = (damaged | bit(node), true);
+                }
+                Mark::Damaged { node, fault, .. } => {
+                    let Some(damage) = self.damage(fault) else { continue };
+                    // A replica without a record has a purged tombstone, which it can no longer prove.
+                    let mut own = damage.disks.iter().filter(|it| it.node == node);
+                    if damage.destroyed.is_some() || own.any(|it| it.newest.is_none()) {
+                        (damaged, destroyed) =
+                            (damaged | bit(node), damage.destroyed.max(destroyed));
+                        let mut replicas = damage.disks.iter().filter(|it| it.is_replica);
+                        is_loss = replicas.all(|it| it.newest < destroyed);
+                    }
+                }
+                Mark::Rebuilt { node, .. } | Mark::Left { node, .. } => emptied &= !bit(node),
+                Mark::Converged { .. } => (emptied, damaged, destroyed) = (0, 0, None),
+                _ => {}
+            }
+            if is_loss && count(emptied | damaged) > self.history.rules.replicas / 2 {
+                times.push(mark.time());
             }
         }
         times
@@ -204,19 +251,76 @@ struct Losses {
     emptied: u64,
     /// Run on an earlier copy, and may not know that.
     rolled_back: u64,
+    /// Lost their copy to damage.
+    destroyed: u64,
+    /// Have damage in the key's range.
+    damaged: u64,
+    /// The intact copies after the last damage.
+    holders: Holders,
+    /// Were emptied since that damage.
+    emptied_since: u64,
+}
+
+/// Sets of nodes that a survey has shown to have a write.
+#[derive(Default)]
+struct Holders {
+    replicas: u64,
+    others: u64,
 }
 
 impl Losses {
+    fn is_holder(&self, node: u64) -> bool {
+        (self.holders.replicas | self.holders.others) & node != 0
+    }
+
+    fn empty(&mut self, node: u64) {
+        self.emptied |= node;
+        self.emptied_since |= node;
+    }
+
+    fn damage(&mut self, history: &History, node: u32, damage: &KeyDamage, write: Version) {
+        let mode = history.rules.mode;
+        self.damaged |= bit(node);
+        let has_merged = |disk: &KeyOnDisk| disk.seen.contains(write.dot);
+        let own = damage.disks.iter().find(|it| it.node == node);
+        // A state of siblings may have replaced the write, and a tombstone may have been purged.
+        let had_write = damage.destroyed.is_some_and(|it| mode == Mode::Siblings || it >= write)
+            || own.is_none_or(has_merged);
+        if had_write && !own.is_some_and(|it| it.contains(mode, write)) {
+            self.destroyed |= bit(node);
+        }
+        (self.holders, self.emptied_since) = (Holders::default(), 0);
+        for disk in &damage.disks {
+            let is_intact = disk.is_replica && self.damaged & bit(disk.node) == 0;
+            if disk.contains(mode, write) || (is_intact && has_merged(disk)) {
+                let Holders { replicas, others } = &mut self.holders;
+                *if disk.is_replica { replicas } else { others } |= bit(disk.node);
+            }
+        }
+        // A hint is dropped once all replicas have seen its write, whether they can still read it or not.
+        if count(self.destroyed) >= history.rules.replicas {
+            self.holders.others = 0;
+        }
+    }
+
     fn copies(&self, Receipt { acks, primary, durable, .. }: Receipt) -> Copies {
         // A synced copy is lost only with its disk, any other also in a crash.
         let left = |all: u8, synced: u8, disks: u64| {
             all.saturating_sub(count(disks | self.crashed)).max(synced.saturating_sub(count(disks)))
         };
-        let (synced, disks) =
-            ((primary + durable).saturating_sub(acks), self.emptied | self.rolled_back);
-        let replicas = left(primary, synced, disks);
-        let readable = if replicas == 0 { 0 } else { left(primary, synced, self.rolled_back) };
-        Copies { total: left(acks, durable, disks), replicas, readable }
+        // Copies move between nodes, so the loss of any disk counts against them.
+        let surveyed = |nodes: u64| count(nodes).saturating_sub(count(self.emptied_since));
+        let synced = (primary + durable).saturating_sub(acks);
+        let disks = self.emptied | self.rolled_back | self.destroyed;
+        let holders = self.holders.replicas | self.holders.others;
+        let replicas = left(primary, synced, disks).max(surveyed(self.holders.replicas));
+        Copies {
+            total: left(acks, durable, disks).max(surveyed(holders)),
+            replicas,
+            readable: if replicas == 0 { 0 } else { left(primary, synced, self.rolled_back) },
+            undamaged: left(acks, durable, disks | self.damaged)
+                .max(surveyed(holders & !self.damaged)),
+        }
     }
 }
 

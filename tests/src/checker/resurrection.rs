@@ -6,12 +6,14 @@
 //! write began before; and no read after convergence returns a value below the greatest
 //! acknowledged delete. `versions.rs` considers only acknowledged deletes; this also catches a
 //! delete with an unknown outcome whose effect was visible everywhere. A value that may have
-//! expired by then is exempt, because a node with a slower clock may still return it.
+//! expired by then is exempt, because a node with a slower clock may still return it. So is a key that damage has
+//! struck on every replica.
 
 use std::collections::BTreeMap;
 
 use super::Violation;
 use super::ledger::{Ledger, Write};
+use super::losses::KeyFaults;
 use super::visibility::Visibility;
 use crate::history::{EventId, History};
 
@@ -35,11 +37,15 @@ pub fn check(history: &History) -> Vec<Violation> {
             }
             continue;
         };
+        let is_delete_lost = |since: u64| {
+            KeyFaults::of(history, event.key).is_damaged_everywhere(since..=event.returned)
+        };
         if let Some((returned, converged, witness)) = gone.get(&event.key)
             && event.invoked >= *returned
             && let Some(put) = writes.iter().find(|write| write.value == Some(seen.value))
             && put.invoked < *converged
             && !put.may_have_expired(history, *returned)
+            && !is_delete_lost(*converged)
         {
             let what = format!("value {} is back; event {witness} found it gone", seen.value);
             found.push(violation(event.key, id, what));
@@ -51,6 +57,7 @@ pub fn check(history: &History) -> Vec<Violation> {
         });
         if let Some(delete) = deletes.max_by_key(|write| write.version)
             && delete.version > Some(seen.version)
+            && !is_delete_lost(converged)
         {
             let what = format!("value {} is back; event {} deleted it", seen.value, delete.id);
             found.push(violation(event.key, id, what));

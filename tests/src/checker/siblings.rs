@@ -3,7 +3,7 @@
 //! Invariant checked: a write replaces what its client had read, by the context, and nothing else.
 //! So a read that must see a put (`visibility.rs`) returns its value, unless a write of a client that had
 //! read it may have replaced it; a read that must see a write returns nothing that this write
-//! replaced; and no read returns both, unless every copy of that write may be lost and one of them was damaged.
+//! replaced; and no read returns both, unless every copy of that write is lost or in a damaged range.
 //!
 //! What a client had read is derived from the history alone, not from the context's bytes: the
 //! values in the reply, and those that they had replaced. A delete without a context replaces what
@@ -15,7 +15,7 @@ use super::Violation;
 use super::ledger::{Ledger, Write};
 use super::losses::KeyFaults;
 use super::visibility::Visibility;
-use crate::history::{Call, Event, EventId, History, Mark, ValueId, origin_of};
+use crate::history::{Call, Event, EventId, History, ValueId};
 
 /// Which writes replaced which values.
 #[derive(Debug)]
@@ -103,27 +103,11 @@ fn known_after(history: &History, event: Option<EventId>) -> Vec<ValueId> {
     }
 }
 
-/// Whether a write may remain only in an earlier state of a damaged replica. A rebuild cannot tell what that state had
-/// replaced, so it keeps the other replicas' values too. Damage to one replica suffices only if that replica coordinated the
-/// write, and the replicas have not converged since.
+/// Whether every remaining copy of a write may have been in a damaged range. A stored state does not name the values that it
+/// has replaced, so a rebuild must then keep the values of the other replicas too.
 fn may_be_salvaged(history: &History, write: &Write, read: &Event) -> bool {
-    let period = write.invoked..=read.returned;
-    let is_majority_lost = || {
-        let faults = KeyFaults::of(history, read.key);
-        let mut losses = faults.replica_losses();
-        losses.any(|(at, lost)| period.contains(&at) && lost > history.rules.replicas / 2)
-    };
-    let may_be_only_copy = |node, at| {
-        write.version.is_some_and(|it| it.dot.origin == origin_of(node))
-            && history.converged_before(at) < Some(write.stamped_by)
-    };
-    let takes_last_copy = |mark: &Mark| {
-        matches!(*mark, Mark::Damaged { node, range, at }
-            if period.contains(&at)
-                && history.placement.tokens.get(&read.key).is_some_and(|it| range.contains(*it))
-                && (may_be_only_copy(node, at) || is_majority_lost()))
-    };
-    !write.survives(read.returned) && history.marks.iter().any(takes_last_copy)
+    write.survival.during(0, read.returned).undamaged == 0
+        && KeyFaults::of(history, read.key).is_damaged(write.invoked..=read.returned)
 }
 
 /// Returns all violations.
@@ -151,7 +135,7 @@ pub fn check(history: &History) -> Vec<Violation> {
             {
                 report(format!("value {value} of event {} is missing: {reason}", write.id));
             }
-            if reason.is_some() || (is_shown && !may_be_salvaged(history, write, event)) {
+            if (reason.is_some() || is_shown) && !may_be_salvaged(history, write, event) {
                 for value in replacements.replaced_by(write.id).filter(|v| shown.contains(v)) {
                     let why = reason.map_or("it is shown as well".to_owned(), |r| r.to_string());
                     report(format!("value {value}, which event {} replaced: {why}", write.id));
@@ -169,8 +153,8 @@ mod tests {
 
     use super::super::toy::{Bug, caught, clean, generate};
     use super::*;
-    use crate::history::Mode;
-    use crate::history::{Answer, Expect, Reading, Receipt, Seen};
+    use crate::history::{Answer, DamageReport, Expect, KeyDamage, KeyOnDisk, Mark, Mode};
+    use crate::history::{Reading, Receipt, Seen, Shards, origin_of};
 
     #[test]
     fn valid_histories_pass() {
@@ -217,26 +201,35 @@ mod tests {
         };
         let values = [1, 2].map(|value| Seen { value, version: version(value), expiry_ms: 0 });
         let both = Reading { values: values.into(), as_of: Timestamp(0), answers: 1, primaries: 1 };
-        let passes = |acks, marks: &[Mark]| {
+        // Node 0 is damaged at this token, and the holders have the second write afterwards.
+        let passes = |acks, token, holders: &[u32], lost: &[u32]| {
             let mut history = generate(1, Mode::Siblings, None);
             let read = event(40, Call::Get, Answer::Values(both.clone()));
             history.events = vec![put(10, 1, None, 2), put(20, 2, Some(0), acks), read];
             history.placement.tokens.insert(0, Token(7));
-            history.marks = marks.to_vec();
+            let disk = |node| KeyOnDisk {
+                node,
+                is_replica: true,
+                writes: holders.contains(&node).then_some(version(2)).into_iter().collect(),
+                ..KeyOnDisk::default()
+            };
+            let damage =
+                KeyDamage { destroyed: Some(version(2)), disks: (0..3).map(disk).collect() };
+            history.damage = vec![DamageReport {
+                shard: Shards::of([0], 1),
+                ranges: vec![TokenRange { first: Token(token), last: Token(token) }],
+                is_in_log: false,
+                keys: [(0, damage)].into(),
+            }];
+            history.marks = vec![Mark::Damaged { node: 0, fault: 0, at: 30 }];
+            history.marks.extend(lost.iter().map(|&node| Mark::DiskLost { node, at: 31 }));
             check(&history).is_empty()
         };
-        let lost = |node| Mark::DiskLost { node, at: 31 };
-        let damaged = |node, token| {
-            let range = TokenRange { first: Token(token), last: Token(token) };
-            Mark::Damaged { node, range, at: 30 }
-        };
-        assert!(passes(2, &[damaged(0, 7), lost(1)]));
-        assert!(passes(2, &[damaged(1, 7), lost(0)]));
-        assert!(passes(1, &[damaged(0, 7)]));
-        assert!(!passes(2, &[damaged(0, 7)]), "another replica has the write");
-        assert!(!passes(2, &[lost(0), lost(1)]), "a lost disk leaves no earlier state");
-        assert!(!passes(2, &[damaged(0, 8), lost(0), lost(1)]), "another key is damaged");
-        assert!(!passes(1, &[Mark::Converged { at: 25 }, damaged(0, 7)]), "all replicas had it");
-        assert!(!passes(1, &[damaged(1, 7), lost(1)]), "the coordinator is intact");
+        assert!(passes(2, 7, &[1], &[1]));
+        assert!(passes(1, 7, &[], &[]));
+        assert!(!passes(2, 7, &[1], &[]), "another replica has the write");
+        assert!(!passes(2, 7, &[1, 2], &[1]), "the third replica has it too");
+        assert!(!passes(1, 7, &[1, 2], &[]), "it has reached the other replicas");
+        assert!(!passes(2, 8, &[], &[0, 1]), "a lost disk leaves no earlier state");
     }
 }

@@ -34,6 +34,8 @@ impl Share {
 pub struct Tally {
     /// Reads whose result only a lost disk, or a crash with `periodic` durability, explains.
     pub excused_reads: Share,
+    /// Reads whose result only damage explains, alone or together with such a loss.
+    pub reads_excused_by_damage: Share,
     /// Linearizable keys for which the search ended without a verdict.
     pub undecided_keys: Share,
     /// Reads that failed after all faults had ended, and succeeded when they were repeated.
@@ -49,10 +51,16 @@ impl Tally {
     #[must_use]
     pub fn of(history: &History) -> Tally {
         let mut tally = Tally::default();
-        let excused = without_losses(history).map_or_else(Vec::new, |it| super::check(&it));
-        let excused: BTreeSet<_> = excused.iter().filter_map(|it| it.event).collect();
-        tally.excused_reads =
-            Share { unproved: excused.len() as u64, total: history.readings().count() as u64 };
+        let wrong_reads = |history: Option<History>| -> BTreeSet<_> {
+            history.iter().flat_map(super::check).filter_map(|it| it.event).collect()
+        };
+        let by_damage = wrong_reads(without_damage(history));
+        let by_losses = &wrong_reads(without_losses(history)) - &by_damage;
+        let total = history.readings().count() as u64;
+        tally.excused_reads = Share { unproved: by_losses.len() as u64, total };
+        if !history.damage.is_empty() {
+            tally.reads_excused_by_damage = Share { unproved: by_damage.len() as u64, total };
+        }
         if history.rules.mode == Mode::Register {
             for key in history.events.iter().map(|event| event.key).collect::<BTreeSet<_>>() {
                 let verdict = register::check_key(history, key, register::STEPS_MAX);
@@ -72,9 +80,10 @@ impl Tally {
     }
 
     /// Each kind with its limit per thousand results, and an allowance for one unlucky run.
-    fn rows(&self) -> [(&'static str, Share, u64, u64); 5] {
+    fn rows(&self) -> [(&'static str, Share, u64, u64); 6] {
         [
             ("reads excused by a loss", self.excused_reads, 20, 200),
+            ("reads excused by damage", self.reads_excused_by_damage, 20, 400),
             ("linearizable keys undecided", self.undecided_keys, 1, 0),
             ("final reads repeated", self.repeated_reads, 10, 60),
             ("mirrors not audited", self.unaudited_mirrors, 50, 8),
@@ -87,6 +96,7 @@ impl Sum for Tally {
     fn sum<I: Iterator<Item = Tally>>(tallies: I) -> Tally {
         tallies.fold(Tally::default(), |sum, it| Tally {
             excused_reads: sum.excused_reads.plus(it.excused_reads),
+            reads_excused_by_damage: sum.reads_excused_by_damage.plus(it.reads_excused_by_damage),
             undecided_keys: sum.undecided_keys.plus(it.undecided_keys),
             repeated_reads: sum.repeated_reads.plus(it.repeated_reads),
             unaudited_mirrors: sum.unaudited_mirrors.plus(it.unaudited_mirrors),
@@ -103,7 +113,14 @@ impl fmt::Display for Tally {
     }
 }
 
-/// The same history, as if no fault could have lost a write; `None` if none could.
+/// The same history, as if no file had been damaged; `None` if none was.
+fn without_damage(history: &History) -> Option<History> {
+    let mut history = Some(history).filter(|it| !it.damage.is_empty())?.clone();
+    history.marks.retain(|mark| !matches!(mark, Mark::Damaged { .. }));
+    Some(history)
+}
+
+/// The same history, as if no other fault could have lost a write; `None` if none could.
 fn without_losses(history: &History) -> Option<History> {
     let is_loss =
         |mark: &Mark| mark.disks_gone().is_some() || matches!(mark, Mark::RolledBack { .. });

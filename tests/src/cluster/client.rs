@@ -86,7 +86,7 @@ pub(super) struct Client {
     number: u32,
     nodes: u32,
     rng: Rng,
-    calls: Calls,
+    pub(super) calls: Calls,
     /// If set, only these calls are made, on one node.
     script: Option<(u32, Vec<PlannedCall>)>,
     /// Whether it repeats a call of its script that got no result, and sometimes a write whose reply is slow.
@@ -186,7 +186,7 @@ impl Client {
 
     /// Makes calls again.
     pub(super) fn wake(&mut self, now: Instant) {
-        self.is_quiet = false;
+        (self.is_quiet, self.calls.is_read_only) = (false, false);
         if self.waiting.is_none() && self.burst.is_none() {
             self.next_at = now.after_nanos(self.rng.between(0, self.pause_max));
         }

@@ -3,7 +3,9 @@
 //! Invariant: the records that a fault has destroyed are the difference between two surveys of the disk, before and
 //! after it. The node learns of the damage only by reading its files.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use annulus_engine::model::{NamespaceId, Timestamp, Token, TokenRange};
 use annulus_engine::runtime::{Class, Runtime as _};
@@ -13,6 +15,7 @@ use annulus_engine::sim::{Fault, Op, Rng, Rule, SimDisk};
 use super::SimCluster;
 use super::history_log::key_name;
 use super::survey::{StoredBlock, StoredRecord, Survey};
+use crate::history::{DamageReport, KeyDamage, KeyOnDisk, Shards};
 use crate::network::ShardAddress;
 use crate::workload::HASH_SEED;
 
@@ -41,40 +44,56 @@ pub enum Damage {
 pub enum Aim {
     /// The newest record of this key.
     Key(NamespaceId, u32),
-    /// The newest record of a random key. A key with a recent write is more likely.
+    /// The newest record of a random key. A record that few replicas have is more likely.
     Random,
+    /// The newest record of the key that the previous fault aimed at.
+    Previous,
+    /// The oldest block whose range contains that key. It need not have a record of the key.
+    BelowPrevious,
 }
 
 impl SimCluster {
     /// Damages a file of a node, which may be running or down. Returns the records that are no longer intact, which are
     /// none if `aim` selects no record.
     pub fn damage(&mut self, node: u32, damage: Damage, aim: Aim) -> Vec<StoredRecord> {
+        self.note_damaged_files(node);
         if matches!(damage, Damage::Footer | Damage::Log) {
             self.kill(node);
         }
         let mut rng = Rng::new(self.rng.next_u64());
-        let surveys: Vec<Survey> = (0..self.shard_count(node))
-            .map(|shard| self.survey(ShardAddress { node, shard }))
-            .collect();
-        let Some(victim) = choose(&surveys, damage, aim, &mut rng) else { return Vec::new() };
+        let surveys = self.survey_shards(node);
+        let Some(victim) = self.choose(&surveys, damage, aim, &mut rng) else { return Vec::new() };
+        if matches!(aim, Aim::Key(..) | Aim::Random) {
+            self.last_victim = (victim.record.namespace, victim.record.token);
+        }
         let (address, before) =
             (ShardAddress { node, shard: victim.shard }, &surveys[victim.shard as usize]);
         match victim.block {
             Some(block) => self.damage_block(address, damage, block, &mut rng),
             None => self.damage_log(address, victim.record),
         }
-        let after = self.survey(address);
-        let blocks: Vec<_> = before.blocks.iter().filter(|it| !after.blocks.contains(it)).collect();
-        let logged = before.logged.iter().filter(|it| !after.logged.contains(it));
-        let destroyed: Vec<_> =
-            blocks.iter().flat_map(|it| &it.records).chain(logged).cloned().collect();
-        let tokens: Vec<TokenRange> = match damage {
-            Damage::Log if after.is_log_damaged => vec![TokenRange::FULL],
-            _ => blocks.iter().map(|it| it.tokens).collect(),
-        };
-        let (file, count) = (victim.block.map(|it| &it.table), destroyed.len());
-        self.note(format!("{damage:?} of {address:?}: {count} records, {file:?}, {tokens:x?}"));
-        destroyed
+        if let Some(StoredBlock { table, bytes, .. }) = victim.block {
+            self.note(format!("{damage:?} aims at bytes {bytes:?} of {}", table.display()));
+        }
+        // It equals `before`, except that it lacks a table that has just become flaky.
+        self.take_undamaged_survey(address);
+        self.report_damage(address, before)
+    }
+
+    /// Reports the damage that a test has done to a node's files directly.
+    pub(super) fn note_damaged_files(&mut self, node: u32) {
+        for address in (0..self.shard_count(node)).map(|shard| ShardAddress { node, shard }) {
+            if let Some(before) = self.take_undamaged_survey(address) {
+                self.report_damage(address, &before);
+            }
+        }
+    }
+
+    /// The number of faults that have destroyed records, and of the losses that the nodes have recorded.
+    #[must_use]
+    pub fn damage_counts(&self) -> (usize, usize) {
+        let (_, history) = self.histories().next().expect("there are namespaces");
+        (history.damage.len(), history.recorded_losses.len())
     }
 
     /// Makes a running node scan each of its partitions up to the first damage. Unlike a repair, that does not compare
@@ -93,6 +112,100 @@ impl SimCluster {
                 let _ = shard.scan(&request, &mut |_| true).await;
             });
         }
+    }
+
+    fn choose<'a>(
+        &self,
+        surveys: &'a [Survey],
+        damage: Damage,
+        aim: Aim,
+        rng: &mut Rng,
+    ) -> Option<Victim<'a>> {
+        let candidates = candidates(surveys, damage);
+        let newest: BTreeMap<_, _> =
+            candidates.iter().map(|it| ((it.record.namespace, it.record.token), *it)).collect();
+        match aim {
+            Aim::Key(namespace, key) => {
+                newest.get(&(namespace, Token::of(namespace, &key_name(key), HASH_SEED))).copied()
+            }
+            Aim::Previous => newest.get(&self.last_victim).copied(),
+            Aim::BelowPrevious => {
+                let covers = |it: &StoredBlock| it.tokens.contains(self.last_victim.1);
+                candidates.into_iter().find(|it| it.block.is_none_or(covers))
+            }
+            Aim::Random if newest.is_empty() => None,
+            Aim::Random => {
+                let (newest, members): (Vec<_>, _) =
+                    (newest.into_values().collect(), self.survey_members());
+                let rank = |Victim { record, .. }: &Victim<'_>| {
+                    let has_it = |it: &&Survey| it.records().any(|it| it.writes == record.writes);
+                    let replicas =
+                        members.iter().filter(|it| self.observer.is_replica(it.0, record.token));
+                    let copies = replicas.flat_map(|(_, shards)| shards).filter(has_it);
+                    (copies.count(), Reverse(record.version))
+                };
+                let draws = [1, 4, 16, 16][rng.index(4)];
+                (0..draws).map(|_| newest[rng.index(newest.len())]).min_by_key(rank)
+            }
+        }
+    }
+
+    /// Records in the histories what a disk has lost since this survey, and what all disks still have of the same keys.
+    fn report_damage(&mut self, address: ShardAddress, before: &Survey) -> Vec<StoredRecord> {
+        let after = self.survey(address);
+        let blocks: Vec<_> = before.blocks.iter().filter(|it| !after.blocks.contains(it)).collect();
+        let logged: Vec<_> = before.logged.iter().filter(|it| !after.logged.contains(it)).collect();
+        let is_in_log = !logged.is_empty() || (after.is_log_damaged && !before.is_log_damaged);
+        let ranges: Vec<TokenRange> = match is_in_log {
+            true => vec![TokenRange::FULL],
+            false => blocks.iter().map(|it| it.tokens).collect(),
+        };
+        let destroyed: Vec<_> =
+            blocks.iter().flat_map(|it| &it.records).chain(logged).cloned().collect();
+        if ranges.is_empty() {
+            return destroyed;
+        }
+        let (first, last) = (ranges[0].first, ranges[ranges.len() - 1].last);
+        self.note(format!(
+            "{address:?} has lost {} records, {first:x?} to {last:x?}",
+            destroyed.len()
+        ));
+        let (surveys, partitioning) = (self.survey_members(), self.partitioning());
+        let of_key = |namespace: NamespaceId, token: Token| {
+            let partition = token.partition(partitioning.bits);
+            let is_of_key = |it: &&StoredRecord| (it.namespace, it.token) == (namespace, token);
+            let newest = |it: &Survey| it.records().filter(is_of_key).map(|it| it.version).max();
+            let on_disk = |(node, shards): &(u32, Vec<Survey>)| {
+                let count = u32::try_from(shards.len()).expect("a few shards");
+                let survey = &shards[partitioning.shard_of(partition, count) as usize];
+                let seen = survey.seen.iter().find(|(range, _)| range.contains(token));
+                let writes = survey.records().filter(is_of_key).flat_map(|it| &it.writes);
+                KeyOnDisk {
+                    node: *node,
+                    is_replica: self.observer.is_replica(*node, token),
+                    newest: newest(survey),
+                    writes: writes.copied().collect(),
+                    seen: seen.map(|(_, seen)| Rc::clone(seen)).unwrap_or_default(),
+                }
+            };
+            KeyDamage {
+                destroyed: newest(before).filter(|it| Some(*it) > newest(&after)),
+                disks: surveys.iter().map(on_disk).collect(),
+            }
+        };
+        let shard = Shards::of([address.shard], self.shard_count(address.node));
+        let report = DamageReport { shard, ranges, is_in_log, keys: BTreeMap::new() };
+        self.history_log.note_damage(address.node, self.executor.runtime().now(), &report, of_key);
+        destroyed
+    }
+
+    /// The shards of the members whose data the cluster will use.
+    fn survey_members(&self) -> Vec<(u32, Vec<Survey>)> {
+        let is_used = |node: &u32| {
+            !self.observer.given_up.contains(node) && !self.unadmitted.contains_key(node)
+        };
+        let members = self.member_numbers().into_iter().filter(is_used);
+        members.map(|node| (node, self.survey_shards(node))).collect()
     }
 
     fn damage_block(
@@ -144,12 +257,8 @@ struct Victim<'a> {
     record: &'a StoredRecord,
 }
 
-fn choose<'a>(
-    surveys: &'a [Survey],
-    damage: Damage,
-    aim: Aim,
-    rng: &mut Rng,
-) -> Option<Victim<'a>> {
+/// All records that this kind of damage can strike, oldest first.
+fn candidates(surveys: &[Survey], damage: Damage) -> Vec<Victim<'_>> {
     let mut candidates = Vec::new();
     for (shard, survey) in (0..).zip(surveys) {
         if damage == Damage::Log {
@@ -163,19 +272,7 @@ fn choose<'a>(
         }
     }
     candidates.sort_by_key(|it| it.record.version);
-    let newest: BTreeMap<_, _> =
-        candidates.iter().map(|it| ((it.record.namespace, it.record.token), *it)).collect();
-    match aim {
-        Aim::Key(namespace, key) => {
-            newest.get(&(namespace, Token::of(namespace, &key_name(key), HASH_SEED))).copied()
-        }
-        Aim::Random if newest.is_empty() => None,
-        Aim::Random => {
-            let newest: Vec<_> = newest.into_values().collect();
-            let drawn = [(); 3].map(|()| newest[rng.index(newest.len())]);
-            drawn.into_iter().max_by_key(|it| it.record.version)
-        }
-    }
+    candidates
 }
 
 /// Flips the lowest bit of the record's token, where the log has that token XOR `flipped`.

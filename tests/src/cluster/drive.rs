@@ -36,6 +36,7 @@ impl SimCluster {
     /// # Panics
     /// When the cluster loops without progress.
     pub fn drive_until(&mut self, until: Instant, done: impl Fn(&SimCluster) -> bool) -> bool {
+        (0..self.node_count()).for_each(|node| self.note_damaged_files(node));
         // A task that was run to completion, such as a scan, may have ended other tasks.
         let places = self.nodes.iter().flat_map(|node| &node.hosts).map(|host| host.address);
         places
@@ -234,6 +235,7 @@ impl SimCluster {
             self.stop(address.node);
         }
         self.follow_replacement(address);
+        self.look_for_losses(address.node, address.shard);
         self.observe(address.node);
         self.reconcile_members();
         if self.common.replace_after.is_some() {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use annulus_engine::model::{Instant, WallMicros};
+use annulus_engine::model::WallMicros;
 use annulus_engine::sim::{Fault, Op, Rule, SimDisk};
 use annulus_node::health::Fault::{Damaged, Incomplete, MajorityLost, ReplicasLost};
 use annulus_node::internal::LossCause;
@@ -17,9 +17,6 @@ use super::monitor::{Drive, Monitor, NOTE_NANOS};
 use super::{FULL_DISK_BYTES, SimCluster, disk_options};
 use crate::history::{Mark, Shards};
 use crate::network::ShardAddress;
-
-/// How long an operator waits for the effect of an accepted loss.
-const ACCEPTANCE_PAUSE_NANOS: u64 = 5_000_000_000;
 
 /// What happens to the drive of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,8 +71,6 @@ pub(super) struct Drives {
     copies: BTreeMap<(u32, u32), UnmountedDisk>,
     /// Whether an operator accepts every loss that a node reports.
     pub(super) accepts_losses: bool,
-    /// When that operator looks at the nodes again.
-    next_acceptance: Instant,
     pub(super) stats: DriveStats,
 }
 
@@ -161,6 +156,7 @@ impl SimCluster {
 
     fn replace_drive(&mut self, node: u32, shard: u32) {
         self.crash(node);
+        self.recovery.nodes_with_drive_faults.insert(node);
         let (now, options) = (self.now().0, disk_options(self.rng.next_u64(), self.disk_nanos_max));
         let super::Node { hosts, files, .. } = &mut self.nodes[node as usize];
         let (host, lineage) = (&mut hosts[shard as usize], &mut files.lineages[shard as usize]);
@@ -241,8 +237,7 @@ impl SimCluster {
         let (now, count, is_up) = (self.now(), self.shard_count(node), self.is_up(node));
         let super::Node { hosts, files, .. } = &mut self.nodes[node as usize];
         let host = &mut hosts[shard as usize];
-        if now < host.next_note || !is_up || (files.stage == Stage::Complete && !host.is_damaged())
-        {
+        if now < host.next_note || !is_up || files.stage == Stage::Complete {
             return;
         }
         host.next_note = now.after_nanos(NOTE_NANOS);
@@ -265,12 +260,6 @@ impl SimCluster {
             self.drives.stats.lost += 1;
             files.lineages.iter_mut().for_each(|it| *it = it.without_original());
         }
-        if self.drives.accepts_losses
-            && now >= self.drives.next_acceptance
-            && self.awaits_operator(node, shard)
-        {
-            self.accept_loss();
-        }
     }
 
     /// Whether the shard reports a loss that an operator must accept.
@@ -287,7 +276,6 @@ impl SimCluster {
         self.note("an operator accepts the loss".to_owned());
         self.history_log.mark(Mark::LossAccepted { at: self.now().0 });
         self.drives.stats.accepted_losses += 1;
-        self.drives.next_acceptance = self.now().after_nanos(ACCEPTANCE_PAUSE_NANOS);
         for node in &self.nodes {
             let Some(monitor) = node.hosts[0].monitor() else { continue };
             let mut faults = node.hosts.iter().filter_map(Host::server).map(|it| it.faults());

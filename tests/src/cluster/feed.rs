@@ -232,12 +232,19 @@ impl SimCluster {
 
     fn difference_from_replicas(&self, reader: &Reader) -> Option<String> {
         let (_, history) = self.histories().find(|(id, _)| *id == reader.namespace)?;
-        // The mirror may have a write that was lost with its only disks.
-        let exempt: Vec<_> = checker::feed::keys_with_lost_writes(history).map(key_name).collect();
         let mut stored = self.newest_records(reader.namespace);
         for record in stored.values_mut().filter(|_| reader.namespace == REGISTERS) {
             *record = with_client_record(&record.as_ref(), |it| it.to_owned());
         }
+        let is_exempt = |key: &u32| {
+            let version = |it: &Record| it.as_ref().version();
+            let stored = stored.get(&key_name(*key)).map(version);
+            let kept =
+                reader.mirror.get(&key_name(*key)).map(version).filter(|it| Some(*it) > stored);
+            kept.is_some_and(|it| checker::feed::may_keep_lost_write(history, *key, it.into()))
+        };
+        let keys = history.placement.tokens.keys().copied();
+        let exempt: Vec<_> = keys.filter(is_exempt).map(key_name).collect();
         // A node whose clock is ahead may have purged a record that expires soon.
         let now = WallMicros(history.latest_wall_us(0, self.now().0));
         let live = |records: &BTreeMap<Vec<u8>, Record>| -> Vec<_> {

@@ -19,9 +19,10 @@ use annulus_net::wire::status::{Class, Status};
 use super::{PlantedBug, REGISTERS};
 use crate::calls::{PlannedCall, Verb};
 use crate::checker::levels;
+use crate::checker::losses::KeyFaults;
 use crate::history::{
-    Answer, Attempts, Call, ClockOffsets, Event, EventId, Expect, History, Mark, Reading, Receipt,
-    Request, Rules, Seen, ValueId,
+    Answer, Attempts, Call, ClockOffsets, DamageReport, Event, EventId, Expect, History, KeyDamage,
+    Mark, Reading, Receipt, RecordedLoss, Request, Rules, Seen, ValueId,
 };
 use crate::workload::HASH_SEED;
 
@@ -151,6 +152,34 @@ impl HistoryLog {
 
     pub(super) fn mark(&mut self, mark: Mark) {
         self.histories.values_mut().for_each(|history| history.marks.push(mark));
+    }
+
+    /// Records a fault. `of_key` describes each key in its ranges.
+    pub(super) fn note_damage(
+        &mut self,
+        node: u32,
+        now: Instant,
+        report: &DamageReport,
+        of_key: impl Fn(NamespaceId, Token) -> KeyDamage,
+    ) {
+        for (namespace, history) in &mut self.histories {
+            let fault = history.damage.len();
+            history.damage.push(report.clone());
+            history.marks.push(Mark::Damaged { node, fault, at: now.0 });
+            let keys = history.placement.tokens.iter();
+            let keys = keys.filter(|(key, _)| history.is_in_damage(**key, fault));
+            history.damage[fault].keys =
+                keys.map(|(key, token)| (*key, of_key(*namespace, *token))).collect();
+        }
+    }
+
+    /// Returns whether the loss is new.
+    pub(super) fn note_recorded_loss(&mut self, loss: RecordedLoss) -> bool {
+        let is_new = self.histories.values().all(|it| !it.recorded_losses.contains(&loss));
+        for history in self.histories.values_mut().filter(|_| is_new) {
+            history.recorded_losses.push(loss);
+        }
+        is_new
     }
 
     /// The crash that was just marked ended only the process.
@@ -388,7 +417,14 @@ impl HistoryLog {
 
     /// Reports a status that no simulated client may receive.
     pub(super) fn check_status(&mut self, call: &PendingCall, status: Status, body: &[u8]) {
-        if [Status::CORRUPT, Status::BAD_CONTEXT, Status::BAD_REQUEST].contains(&status) {
+        let has_no_intact_replica = || {
+            let history = &self.histories[&call.namespace];
+            let since = history.converged_before(call.invoked.0).unwrap_or(0);
+            KeyFaults::of(history, call.key).is_damaged_everywhere(since..=u64::MAX)
+        };
+        if [Status::BAD_CONTEXT, Status::BAD_REQUEST].contains(&status)
+            || (status == Status::CORRUPT && !has_no_intact_replica())
+        {
             let message = decode_failure(status, body).map_or("?", |failure| failure.message);
             self.wrong.push(format!("key {}: {status}: {message}", call.key));
         }

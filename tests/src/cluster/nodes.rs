@@ -7,7 +7,7 @@ use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::model::{ClockState, Instant, NodeClock};
 use annulus_engine::runtime::{Class, Runtime as _};
 use annulus_engine::sim::SimDiskOptions;
-use annulus_engine::sim::{Fault, Rng, Rule};
+use annulus_engine::sim::{Fault, Rule};
 
 use std::sync::Arc;
 
@@ -131,6 +131,7 @@ impl SimCluster {
 
     pub(super) fn end(&mut self, node: u32) {
         let now = self.now();
+        self.note_damaged_files(node);
         self.resume(node);
         self.end_disk_fault(node);
         self.history_log.mark(Mark::Crashed { node, at: now.0 });
@@ -254,23 +255,6 @@ impl SimCluster {
         }
     }
 
-    /// Flips a bit in a table of a running node, and begins a scrub, which may find it.
-    pub(crate) fn damage_table(&mut self, node: u32, choice: u64) {
-        let mut rng = Rng::new(choice);
-        let shard = u32::try_from(rng.below(self.shard_count(node).into())).expect("a few");
-        let disk = self.disk(node, shard);
-        let mut tables = disk.files();
-        tables.retain(|(path, size)| *size > 0 && path.extension().is_some_and(|it| it == "sst"));
-        if tables.is_empty() || !self.is_up(node) {
-            return;
-        }
-        let (path, size) = &tables[rng.index(tables.len())];
-        // Small tables consist mostly of padding.
-        let bytes = (*size).min([200, 2_000, u64::MAX][rng.index(3)]);
-        disk.flip_bit(path, rng.below(bytes * 8));
-        self.start_repair(node, true);
-    }
-
     /// Keys that the running shards have confirmed without reading them.
     #[must_use]
     pub fn reads_saved(&self) -> u64 {
@@ -293,6 +277,9 @@ impl SimCluster {
         if let Fault::Delay(nanos) = rule.fault() {
             faulty.disk_delay = faulty.disk_delay.max(nanos);
         }
+        if rule.spoils_reads() {
+            self.recovery.nodes_with_drive_faults.insert(node);
+        }
         self.disk(node, shard).inject(rule);
     }
 
@@ -310,7 +297,7 @@ impl SimCluster {
             self.halted(group);
         }
         self.network.heal(self.now());
-        self.drives.accepts_losses = true;
+        self.attend_to_losses();
         for node in 0..self.node_count() {
             self.resume(node);
             (0..self.shard_count(node)).for_each(|shard| self.heal_disk(node, shard));

@@ -1,6 +1,6 @@
-//! Records in the histories what clients cannot see: topologies, removals, the nodes' clocks, damage and completed rebuilds.
+//! Records in the histories what clients cannot see: topologies, removals, the nodes' clocks and completed rebuilds.
 //!
-//! Invariant: it changes nothing in the cluster. Checkers use these records only to decide what a fault excuses.
+//! Invariant: it changes nothing in the cluster. What a node reports of itself can end an excuse, but never begins one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use annulus_cluster::Topology;
 use annulus_cluster::rebalance::MemberState;
 use annulus_cluster::topology::KnownRings;
-use annulus_engine::model::TokenRange;
+use annulus_engine::model::Token;
 use annulus_engine::runtime::Runtime as _;
 
 use super::SimCluster;
@@ -25,15 +25,22 @@ const PROMISE_CLOCKS_VERSION: u16 = 6;
 pub(super) struct Observer {
     schema_count: usize,
     topology: Option<Arc<Topology>>,
-    given_up: BTreeSet<u32>,
+    pub(super) given_up: BTreeSet<u32>,
     left: BTreeSet<u32>,
     /// By node, in microseconds.
     clock_offsets: BTreeMap<u32, i64>,
     mark_count: usize,
     /// By node and lost shard: whether the shard has opened without its data since.
     rebuilds: BTreeMap<u32, BTreeMap<usize, bool>>,
-    /// The unreadable ranges, by node and shard.
-    damage: BTreeMap<(u32, usize), Vec<TokenRange>>,
+}
+
+impl Observer {
+    /// Whether reads of the token come from this node in the newest topology.
+    pub(super) fn is_replica(&self, node: u32, token: Token) -> bool {
+        self.topology.as_ref().is_some_and(|topology| {
+            topology.replicas(token.partition(topology.partition_bits())).contains(&node_id(node))
+        })
+    }
 }
 
 impl SimCluster {
@@ -42,18 +49,17 @@ impl SimCluster {
         self.observe_schema();
         self.observe_clock(node);
         self.observe_losses();
-        self.observe_damage(node);
         self.observe_rebuild(node);
     }
 
     fn observe_schema(&mut self) {
-        let (at, generations) = (self.now().0, self.common.generations.borrow());
+        let (at, count) = (self.now().0, self.common.generations.borrow().count());
         let observer = &mut self.observer;
-        if observer.schema_count == generations.count() {
+        if observer.schema_count == count {
             return;
         }
-        observer.schema_count = generations.count();
-        let schema = generations.newest().expect("the nodes began with one");
+        observer.schema_count = count;
+        let schema = self.common.generations.borrow().newest().expect("the nodes began with one");
         let (map, groups) =
             (schema.map().expect("each node is a member"), schema.placement_groups());
         let topology = match &observer.topology {
@@ -78,6 +84,7 @@ impl SimCluster {
                 self.history_log.mark(Mark::Left { node, at });
             }
         }
+        self.observe_recorded_losses(&schema);
     }
 
     pub(super) fn observe_clock(&mut self, node: u32) {
@@ -114,21 +121,6 @@ impl SimCluster {
         self.observer.mark_count = marks.len();
     }
 
-    fn observe_damage(&mut self, node: u32) {
-        let at = self.now().0;
-        for (index, host) in self.nodes[node as usize].hosts.iter().enumerate() {
-            let Some(ranges) = host.shard().map(|it| it.unknown_ranges()) else { continue };
-            let known = self.observer.damage.entry((node, index)).or_default();
-            for &range in &ranges {
-                if !known.iter().any(|it| it.contains(range.first) && it.contains(range.last)) {
-                    self.history_log.mark(Mark::Damaged { node, range, at });
-                    self.observer.rebuilds.entry(node).or_default().entry(index).or_insert(true);
-                }
-            }
-            *known = ranges;
-        }
-    }
-
     /// The shards of the node that have lost their disk, and not caught up yet.
     pub(super) fn rebuilding_shards(&self, node: u32) -> Vec<u32> {
         let shards = self.observer.rebuilds.get(&node).into_iter().flat_map(BTreeMap::keys);
@@ -141,7 +133,7 @@ impl SimCluster {
             let host = &self.nodes[node as usize].hosts[*shard];
             let is_incomplete = host.is_incomplete();
             *has_begun |= is_incomplete;
-            !*has_begun || is_incomplete || host.is_damaged() || !host.is_up()
+            !*has_begun || is_incomplete || !host.is_up()
         });
         if shards.is_empty() && !self.restored.contains(&node) {
             self.observer.rebuilds.remove(&node);
@@ -151,10 +143,6 @@ impl SimCluster {
 }
 
 impl Host {
-    pub(super) fn is_damaged(&self) -> bool {
-        self.shard().is_some_and(|shard| !shard.unknown_ranges().is_empty())
-    }
-
     /// Whether the shard runs on a new disk, and has not caught up in every partition.
     pub(super) fn is_incomplete(&self) -> bool {
         self.shard().is_some_and(|shard| shard.gaps().into_iter().any(|it| !shard.is_founded(it)))

@@ -14,7 +14,9 @@ use annulus_net::wire::operation::{Operation, Put, WriteOptions};
 use annulus_net::wire::request::{Admin, Outgoing};
 use annulus_net::wire::status::{Class, Status};
 use annulus_node::ConnectionKey;
+use annulus_node::commands::recovery::{Recover, RecoveryPlan};
 use annulus_node::commands::{Command, Named, NsChange};
+use annulus_node::metadata::member_commands::RECOVER;
 use annulus_node::metadata::namespaces::{Schema, Settings};
 
 use super::client::ClientAction;
@@ -80,6 +82,8 @@ pub(super) struct Operator {
     script: Option<VecDeque<(&'static str, String)>>,
     pub(super) credential: Vec<u8>,
     pub(super) is_restricted: bool,
+    /// Set when it confirms the plan of a recovery.
+    pub(super) has_confirmed_loss: bool,
     ledger: Vec<(OperatorRequest, RequestOutcome)>,
     next_at: Instant,
     pub(super) is_quiet: bool,
@@ -99,6 +103,7 @@ impl Operator {
             script: None,
             credential: Vec::new(),
             is_restricted: false,
+            has_confirmed_loss: false,
             ledger: Vec::new(),
             next_at: now,
             is_quiet: false,
@@ -322,6 +327,11 @@ impl Operator {
             {
                 actions.push(ClientAction::Granted(connection.node, waiting.invoked));
             }
+            let confirmation = confirmation(&waiting.request, &body);
+            if let Some(script) = self.script.as_mut().filter(|it| !it.is_empty()) {
+                self.has_confirmed_loss |= confirmation.is_some();
+                script.extend(confirmation);
+            }
             self.settle(waiting.request, outcome_of(status, &body));
             self.next_at = now.after_nanos(self.rng.between(0, 200 * MS));
         }
@@ -337,6 +347,17 @@ impl Operator {
     pub(super) fn shard_of(&mut self, shards: u32) -> u32 {
         u32::try_from(self.rng.below(u64::from(shards))).expect("a few shards")
     }
+}
+
+/// The command that confirms the plan of a recovery in this reply. It names no node, so it removes none.
+fn confirmation(request: &OperatorRequest, reply: &[u8]) -> Option<(&'static str, String)> {
+    let OperatorRequest::Members(RECOVER, arguments) = request else { return None };
+    let plan: RecoveryPlan = serde_json::from_slice(reply).ok()?;
+    let request: Recover = serde_json::from_str(arguments).expect("the operator wrote it");
+    let mut confirmation = plan.confirmation();
+    confirmation.nodes.clear();
+    (!request.confirmed)
+        .then(|| (RECOVER, serde_json::to_string(&confirmation).expect("plain data")))
 }
 
 fn outcome_of(status: Status, body: &[u8]) -> RequestOutcome {

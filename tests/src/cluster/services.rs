@@ -266,6 +266,10 @@ impl NodeServices for ServicesOf {
         self.0.monitor.confirm_successor(shard);
     }
 
+    fn accept_loss(&self) {
+        self.0.monitor.replacement.accept_loss();
+    }
+
     fn is_loss_accepted(&self) -> bool {
         self.0.monitor.replacement.is_loss_accepted()
     }

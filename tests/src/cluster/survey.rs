@@ -14,7 +14,7 @@ use annulus_engine::log::{Control, OnDamage, ReplayItem, replay_with};
 use annulus_engine::model::siblings::KeyState;
 use annulus_engine::model::{Kind, NamespaceId, RecordRef, SeenSet, Token, TokenRange};
 use annulus_engine::recover::{LOG_DIR, log_identity};
-use annulus_engine::sim::{SimDisk, SimExecutor};
+use annulus_engine::sim::{SimDisk, SimExecutor, SimRuntime};
 use annulus_engine::sstable::{Table, TableIdentity, file_salt};
 use annulus_engine::tables::manifest::{manifest_name, parse_manifest_name, replay_file};
 use annulus_engine::tables::store::TABLE_DIR;
@@ -68,17 +68,33 @@ impl SimCluster {
     /// The intact records of all disks of a node, including hints and records that newer ones hide.
     #[must_use]
     pub fn stored_records(&self, node: u32) -> Vec<StoredRecord> {
-        let surveys =
-            (0..self.shard_count(node)).map(|shard| self.survey(ShardAddress { node, shard }));
-        surveys.flat_map(|it| it.records().cloned().collect::<Vec<_>>()).collect()
+        self.survey_shards(node).iter().flat_map(Survey::records).cloned().collect()
+    }
+
+    pub(super) fn survey_shards(&self, node: u32) -> Vec<Survey> {
+        (0..self.shard_count(node)).map(|shard| self.survey(ShardAddress { node, shard })).collect()
     }
 
     pub(super) fn survey(&self, address: ShardAddress) -> Survey {
+        let copy = |disk: &SimDisk, runtime: &SimRuntime| Some(disk.durable_copy_onto(runtime));
+        self.survey_copy(address, copy).expect("there is a copy")
+    }
+
+    /// If files of the shard were damaged since the last call: the survey from before that.
+    pub(super) fn take_undamaged_survey(&self, address: ShardAddress) -> Option<Survey> {
+        self.survey_copy(address, SimDisk::take_undamaged_onto)
+    }
+
+    fn survey_copy(
+        &self,
+        address: ShardAddress,
+        copy: impl Fn(&SimDisk, &SimRuntime) -> Option<SimDisk>,
+    ) -> Option<Survey> {
         let host = &self.nodes[address.node as usize].hosts[address.shard as usize];
         let executor = SimExecutor::new(0);
-        let disk = host.disk.durable_copy_onto(&executor.runtime());
+        let disk = copy(&host.disk, &executor.runtime())?;
         host.flaky_tables.iter().for_each(|table| _ = disk.remove_file(table));
-        executor.run(Survey::of(&disk, &identity(address, &self.common)))
+        Some(executor.run(Survey::of(&disk, &identity(address, &self.common))))
     }
 }
 
@@ -123,8 +139,7 @@ impl Survey {
         let (dir, log) = (shard_dir(identity).join(LOG_DIR), log_identity(identity));
         let (from, accept) = (layout.released.next(), OnDamage::Accept);
         let end = replay_with(disk, &dir, log, from, accept, &mut visit, &mut || None).await;
-        let end = end.expect("the segments belong to one log");
-        self.is_log_damaged = !end.losses.is_empty() || end.last < layout.logged;
+        self.is_log_damaged = !end.is_ok_and(|it| it.losses.is_empty() && it.last >= layout.logged);
     }
 }
 
@@ -148,13 +163,13 @@ impl StoredRecord {
     }
 }
 
-/// `None` if the shard has not been created yet.
+/// `None` if the shard has no valid manifest.
 async fn read_layout(disk: &SimDisk, dir: &Path, owner: Owner) -> Option<Layout> {
     let names = disk.list(dir).await.ok()?;
     let id = names.iter().filter_map(|name| parse_manifest_name(name)).max()?;
     let path = dir.join(manifest_name(id));
     let file = disk.open(&path, OpenMode::Read).await.expect("it was just listed");
-    Some(replay_file(&file, &path, owner, id).await.expect("no manifest is damaged").layout)
+    Some(replay_file(&file, &path, owner, id).await.ok()?.layout)
 }
 
 /// Fails if the table cannot be opened.

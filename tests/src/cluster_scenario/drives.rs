@@ -1,5 +1,5 @@
-//! Scenarios of single drives. Independent faults would rarely coincide in the ways that lose data, so each *incident* is
-//! a sequence of faults on random nodes, with random pauses. Incidents overlap each other and all other faults.
+//! Scenarios of single drives. Independent faults would rarely coincide in the ways that lose data, so they come as
+//! incidents (`incident.rs`), which overlap each other and all other faults.
 //!
 //! Invariant: an incident assumes nothing about the state of the cluster.
 
@@ -7,12 +7,13 @@ use annulus_engine::model::NamespaceId;
 use annulus_engine::sim::Rng;
 use annulus_net::wire::fields::OperationFlags;
 
+use super::incident::Incident;
 use super::{ClusterScenario, MS};
 use crate::calls::Target;
 use crate::cluster::{DriveEvent, LWW, REGISTERS, SIBLINGS};
 use crate::fault_plan::ScenarioEvent::{
-    self, CompactAll, CopyDisks, Crash, Drive, HealDisk, HealNetwork, Join, Partition, Pause,
-    Quiet, Replace, RestoreDisks, Resume, Start, Stop,
+    self, CompactAll, CopyDisks, Crash, HealDisk, HealNetwork, Join, Partition, Pause, Quiet,
+    Replace, RestoreDisks, Resume, Start, Stop,
 };
 
 const INCIDENTS: [fn(&mut Incident<'_>); 7] = [
@@ -79,47 +80,14 @@ impl ClusterScenario {
         let mut plan = Vec::new();
         let mut kind = usize::try_from(self.options.seed % Self::DRIVE_INCIDENTS).expect("a few");
         for number in 0..self.drive_incidents {
-            let mut others: Vec<u32> = (0..self.options.nodes).collect();
-            let nodes = [(); 3].map(|()| others.swap_remove(rng.index(others.len())));
-            let (draw, at, position) =
-                (INCIDENTS[kind], rng.between(2_500, 4_500) * MS, rng.index(6));
-            let shard_of = |count: u32| u32::try_from(position).expect("a few") * count / 6;
-            let shards = self.options.shard_counts().into_iter().map(shard_of).collect();
+            let mut incident = self.begin_incident(rng, &mut plan);
             let is_breakdown =
-                self.options.replace_after.is_some() && (number == 0 || rng.one_in(2));
-            let draw = if is_breakdown { broken_drive } else { draw };
-            draw(&mut Incident { rng, plan: &mut plan, at, nodes, shards });
+                self.options.replace_after.is_some() && (number == 0 || incident.rng.one_in(2));
+            let draw = if is_breakdown { broken_drive } else { INCIDENTS[kind] };
+            draw(&mut incident);
             kind = rng.index(INCIDENTS.len());
         }
         plan
-    }
-}
-
-struct Incident<'a> {
-    rng: &'a mut Rng,
-    plan: &'a mut Vec<(u64, ScenarioEvent)>,
-    at: u64,
-    /// Distinct nodes.
-    nodes: [u32; 3],
-    /// By node, shards that have partitions in common.
-    shards: Vec<u32>,
-}
-
-impl Incident<'_> {
-    /// Adds events, and then a pause of about this length. Some pauses are much shorter.
-    fn add(&mut self, events: impl IntoIterator<Item = ScenarioEvent>, pause_ms: u64) {
-        self.plan.extend(events.into_iter().map(|event| (self.at, event)));
-        let shortest_ms = if self.rng.one_in(8) { 0 } else { pause_ms * 3 / 4 };
-        self.at += self.rng.between(shortest_ms, pause_ms * 5 / 4 + 1) * MS;
-    }
-
-    fn drive(&self, node: u32, event: DriveEvent) -> ScenarioEvent {
-        Drive(node, self.shards[node as usize], event)
-    }
-
-    fn stop_or_crash(&mut self, node: u32, pause_ms: u64) {
-        let event = if self.rng.one_in(3) { Crash(node) } else { Stop(node) };
-        self.add([event], pause_ms);
     }
 }
 

@@ -1,10 +1,10 @@
 //! The scenario in which most records are in tables, so that replicas confirm reads without their disks.
 
-use annulus_engine::sim::{Fault, Op, Rng, Rule};
+use annulus_engine::sim::Rng;
 
 use super::{ClusterScenario, MS};
 
-use crate::cluster::ScanMix;
+use crate::cluster::{Aim, Damage, ScanMix};
 use crate::fault_plan::ScenarioEvent;
 
 impl ClusterScenario {
@@ -54,7 +54,7 @@ impl ClusterScenario {
         scenario
     }
 
-    /// Draws flushes and compactions, and transient and lasting damage in the tables of one node.
+    /// Draws flushes and compactions, and transient and lasting damage in the tables of any nodes.
     pub(super) fn draw_table_events(&self, rng: &mut Rng) -> Vec<(u64, ScenarioEvent)> {
         let mut plan = Vec::new();
         if self.flushes == 0 {
@@ -74,11 +74,16 @@ impl ClusterScenario {
             && self.options.nodes > 1
             && self.moves.1.iter().all(|(near, far)| near + far > 1)
         {
-            let rule = Rule::nth(Op::Read, rng.between(1, 10), Fault::FlipBit).on(".sst").times(4);
-            plan.push((rng.below(self.nanos), ScenarioEvent::Disk(0, 0, rule)));
-            for _ in 0..rng.below(4) {
-                let choice = rng.below(u64::MAX);
-                plan.push((rng.below(self.nanos), ScenarioEvent::DamageTable(0, choice)));
+            for _ in 0..rng.between(1, 4) {
+                use Damage::{Block, FlakyReads, Footer, Section, Sector};
+                let damage = [Block, Block, FlakyReads, Footer, Section, Sector][rng.index(6)];
+                let node = u32::try_from(rng.below(self.options.nodes.into())).expect("a few");
+                let at = rng.below(self.nanos);
+                plan.push((at, ScenarioEvent::Damage(node, damage, Aim::Random)));
+                plan.extend((damage == Footer).then_some((at, ScenarioEvent::Start(node))));
+                if rng.one_in(2) {
+                    plan.push((rng.between(at, self.nanos), ScenarioEvent::Scrub(node)));
+                }
             }
         }
         plan

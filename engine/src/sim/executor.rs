@@ -101,6 +101,8 @@ struct Shared {
     now: Cell<Instant>,
     /// By number; unused groups at the end are missing.
     groups: RefCell<Vec<Group>>,
+    /// Until then, reading a monotonic clock needs no look at `groups`. The ledger of costs counts those instructions.
+    has_steady_jumped: Cell<bool>,
     tasks: RefCell<Vec<Task>>,
     next_id: Cell<u64>,
     /// By deadline, then by order of registration.
@@ -132,6 +134,7 @@ impl SimExecutor {
             rng: RefCell::new(Rng::new(seed ^ 0x5EED_0F5E_C070_0001)),
             now: Cell::new(Instant(1_000_000)),
             groups: RefCell::default(),
+            has_steady_jumped: Cell::new(false),
             tasks: RefCell::new(Vec::new()),
             next_id: Cell::new(0),
             timers: RefCell::new(BTreeMap::new()),
@@ -402,12 +405,17 @@ impl Shared {
         }
     }
 
+    #[inline(never)]
     fn steady_offset(&self, group: u32) -> i64 {
         group_of(group, &self.groups.borrow()).map_or(0, |group| group.steady_offset)
     }
 
+    #[inline(always)]
     fn steady_now(&self, group: u32) -> Instant {
-        Instant(self.now.get().0.saturating_add_signed(self.steady_offset(group)))
+        match self.has_steady_jumped.get() {
+            false => self.now.get(),
+            true => Instant(self.now.get().0.saturating_add_signed(self.steady_offset(group))),
+        }
     }
 
     fn new_id(&self) -> u64 {
@@ -444,6 +452,7 @@ impl SimRuntime {
     /// Moves the group's monotonic clock, which no task may have read in the time that this takes back.
     #[doc(hidden)]
     pub fn jump_steady(&self, nanos: i64) {
+        self.shared.has_steady_jumped.set(true);
         self.shared.with_group(self.group, |group| group.steady_offset += nanos);
     }
 
@@ -541,15 +550,14 @@ impl Future for Sleep {
             return Poll::Ready(());
         }
         let id = match self.registered {
-            Some(key) => {
-                self.shared.timers.borrow_mut().remove(&key);
-                key.1
-            }
+            Some((_, id)) => id,
             None => self.shared.new_id(),
         };
         let offset = self.shared.steady_offset(self.group);
         let key = (Instant(self.deadline.0.saturating_add_signed(-offset)), id);
-        self.registered = Some(key);
+        if let Some(moved) = self.registered.replace(key).filter(|old| *old != key) {
+            self.shared.timers.borrow_mut().remove(&moved);
+        }
         self.shared.timers.borrow_mut().insert(key, context.waker().clone());
         Poll::Pending
     }

@@ -72,8 +72,14 @@ fn restart_with(cluster: &mut SimCluster, nodes: &[u32], event: DriveEvent) {
 fn read_all(cluster: &mut SimCluster, node: u32) -> (u32, u32) {
     let before = events(cluster, LWW).len();
     let get = |key| PlannedCall { key, verb: Verb::Get, flags: OperationFlags::SLOPPY, ..put(LWW) };
-    cluster.begin_calls(node, (0..KEYS).map(get).collect());
-    wait(cluster, "the reads end", SimCluster::are_clients_idle);
+    // The simulated mesh between shards refuses a message now and then.
+    for _ in 0..2 {
+        let read = &events(cluster, LWW)[before..];
+        let is_unread = |key: &u32| !read.iter().any(|it| it.key == *key && it.reading().is_some());
+        let calls = (0..KEYS).filter(is_unread).map(get).collect();
+        cluster.begin_calls(node, calls);
+        wait(cluster, "the reads end", SimCluster::are_clients_idle);
+    }
     let readings = events(cluster, LWW)[before..].iter().filter_map(Event::reading);
     readings.fold((0, 0), |(all, found), it| (all + 1, found + u32::from(!it.values.is_empty())))
 }

@@ -424,7 +424,11 @@ fn cursor_with_exceptions_names_a_cut_off_node_and_receives_its_writes_later() {
     // The node acknowledges writes that no other one has.
     cluster.network().partition(&[2].into(), 3);
     let has_ended = |it: &SimCluster| it.final_feed_exceptions().iter().any(|it| it.nodes() == [3]);
-    assert!(cluster.drive_until(cluster.now().after_nanos(20_000 * MS), has_ended));
+    // A reader stays with its node, which may be the one that is cut off.
+    assert!((0..4).any(|_| {
+        cluster.resume_feed_readers();
+        cluster.drive_until(cluster.now().after_nanos(5_000 * MS), has_ended)
+    }));
     cluster.drive(1_000 * MS);
     // Readers continue from such cursors when the node is back.
     cluster.heal();

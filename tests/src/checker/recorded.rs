@@ -1,7 +1,8 @@
 //! The losses in the schema are the real ones.
 //!
 //! Invariant checked: if damage has helped to lose a write that was on two disks, the schema records a loss that covers the
-//! write. It records none for a range unless faults have struck two nodes there, or a sole replica.
+//! write. It records none for a range unless faults have struck two nodes there, a sole replica, or a drive whose loss
+//! the operator has accepted.
 
 use annulus_engine::model::TokenRange;
 

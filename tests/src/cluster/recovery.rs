@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use annulus_engine::model::Instant;
 use annulus_node::commands::recovery::Recover;
+use annulus_node::internal::LossCause;
 use annulus_node::metadata::member_commands::RECOVER;
 use annulus_node::metadata::namespaces::Schema;
 
@@ -77,17 +78,19 @@ impl SimCluster {
     /// Records the losses of a new schema, and checks that faults justify them.
     pub(super) fn observe_recorded_losses(&mut self, schema: &Schema) {
         let losses = schema.losses().iter().flat_map(|loss| {
-            loss.ranges.iter().map(|range| RecordedLoss { range, timestamp: loss.newest })
+            loss.ranges
+                .iter()
+                .map(|range| (loss.cause, RecordedLoss { range, timestamp: loss.newest }))
         });
-        for loss in losses {
+        for (cause, loss) in losses {
             if self.history_log.note_recorded_loss(loss) {
                 self.note(format!("the schema records {loss:x?}"));
-                self.broken.extend(self.unfounded(loss));
+                self.broken.extend(self.unfounded(cause, loss));
             }
         }
     }
 
-    fn unfounded(&self, loss: RecordedLoss) -> Option<Violation> {
+    fn unfounded(&self, cause: LossCause, loss: RecordedLoss) -> Option<Violation> {
         let (_, history) = self.histories().next()?;
         let mut nodes: BTreeSet<u32> = struck_nodes(history, loss.range).collect();
         nodes.extend(&self.recovery.nodes_with_drive_faults);
@@ -98,7 +101,9 @@ impl SimCluster {
             partitions.any(|it| topology.replicas(it).len() == 1)
         });
         let what = format!("{loss:x?} is recorded, but faults have struck only nodes {nodes:?}");
-        (nodes.len() < if has_sole_replica { 1 } else { 2 }).then_some(Violation {
+        // One lost drive needs an operator if another replica has never been complete, as in a new placement group.
+        let is_forced = cause == LossCause::LostDrives && self.drives.stats.accepted_losses > 0;
+        (nodes.len() < if has_sole_replica || is_forced { 1 } else { 2 }).then_some(Violation {
             checker: "losses",
             key: 0,
             event: None,

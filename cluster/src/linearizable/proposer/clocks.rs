@@ -17,6 +17,10 @@ use crate::member::{NodeId, majority};
 
 /// How long a round waits for further promises if the clocks of the first ones disagree, in nanoseconds.
 const CLOCKS_WAIT_NANOS: u64 = 100_000_000;
+/// The same after a round was postponed, so that a distant replica can settle the dispute.
+const CLOCKS_WAIT_NANOS_MAX: u64 = 400_000_000;
+/// Another clock lengthens a TTL by at most this much, in microseconds. Beyond it, the TTL does not start.
+const START_LEAD_US_MAX: u64 = 60_000_000;
 /// A proposer treats a value as live for at most this long after its own clock has reached the expiry time, in
 /// microseconds. It is far shorter than the period of the horizon, also in the model, whose times are much shorter.
 const GRACE_US: u64 = if cfg!(test) { 2_000 } else { 4 * CLOCK_OFFSET_MAX_US };
@@ -158,7 +162,8 @@ impl KeyOp {
         if (lacks_time || (starts_ttl && is_behind)) && self.await_clocks(moment.now) {
             return Verdict::Wait;
         }
-        let is_bounded = range.latest != ClockRange::UNBOUNDED && !self.expiry.is_clock_unchecked;
+        let is_bounded = range.latest.0.saturating_sub(own.0) <= START_LEAD_US_MAX
+            && !self.expiry.is_clock_unchecked;
         if lacks_time || (starts_ttl && !is_bounded) {
             return Verdict::Postpone;
         }
@@ -196,7 +201,12 @@ impl KeyOp {
 
     /// Returns whether the round waits for a replica that may still promise.
     fn await_clocks(&mut self, now: Instant) -> bool {
-        let until = *self.clocks.awaited_until.get_or_insert(now.after_nanos(CLOCKS_WAIT_NANOS));
+        let latest = now.after_nanos(CLOCKS_WAIT_NANOS_MAX);
+        let end = match self.clocks.is_disputed && latest < self.deadline {
+            true => latest,
+            false => now.after_nanos(CLOCKS_WAIT_NANOS),
+        };
+        let until = *self.clocks.awaited_until.get_or_insert(end);
         let waits = now < until
             && until < self.deadline
             && self.count(|vote| matches!(vote, Vote::Silent | Vote::NothingNew)) > 0;

@@ -22,7 +22,7 @@ use annulus_net::wire::response::{ReadInfo, ValueRef};
 use crate::context::Context;
 use crate::frontend::redis::key_command::KeyCommand;
 use crate::frontend::redis::script::{self, Ending};
-use crate::frontend::redis::ttl::StartedTtl;
+use crate::frontend::redis::ttl::{self, StartedTtl};
 use crate::frontend::redis::{input, watch};
 
 /// Most bytes of one reply, which is held in memory as a whole.
@@ -37,10 +37,12 @@ pub(super) const METERED_LEVEL: u16 = 4;
 pub(super) const DISCARDED: [u8; 4] = [0xff; 4];
 
 /// What commands need besides their key.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ReplyContext {
     /// In milliseconds since 2024-01-01.
     pub(crate) now_ms: u64,
+    /// Set if the clocks of a majority end the key's TTL: a time that they have certainly passed.
+    pub(crate) horizon_ms: Option<u64>,
     pub(crate) random: u64,
     pub(crate) size_max: usize,
 }
@@ -49,9 +51,27 @@ impl ReplyContext {
     pub(crate) fn of<D: Disk, R: Runtime>(cx: &Context<D, R>) -> ReplyContext {
         ReplyContext {
             now_ms: cx.wall.as_millis(),
+            horizon_ms: None,
             random: cx.now.0 ^ cx.wall.0.rotate_left(32),
             size_max: cx.server_info.welcome.limits.value_size_max as usize,
         }
+    }
+
+    /// The same for a linearizable key whose value was found live, or is absent. The time stays before the value's
+    /// expiry, which only this node's clock may have reached.
+    pub(super) fn of_linearizable<D: Disk, R: Runtime>(
+        cx: &Context<D, R>,
+        entry: &Entry,
+    ) -> ReplyContext {
+        let own = ReplyContext::of(cx);
+        let horizon_ms =
+            (!cx.network.topology.is_alone()).then(|| cx.expiry_horizon.time().as_millis());
+        ReplyContext { now_ms: own.now_ms.min(entry.expiry_ms.wrapping_sub(1)), horizon_ms, ..own }
+    }
+
+    /// Whether the value has expired by this node's clock. Its write must then end the batch.
+    pub(super) fn has_expired(self, entry: &Entry) -> bool {
+        (1..=self.now_ms).contains(&entry.expiry_ms)
     }
 }
 
@@ -281,10 +301,13 @@ impl Change {
         if self.framing == Framing::Transaction {
             reply.array(self.commands.len());
         }
-        let ReplyContext { now_ms, random, size_max } = moment;
+        let ReplyContext { mut now_ms, horizon_ms, random, size_max } = moment;
         let before = self.may_be_discarded().then(|| entry.clone());
-        for (command, arguments) in &self.commands {
+        for (count, (command, arguments)) in (1..).zip(&self.commands) {
             let arguments = arguments.as_ref();
+            if let Some(horizon_ms) = horizon_ms.filter(|_| count == self.commands.len()) {
+                now_ms = ttl::before_named_time(arguments, horizon_ms, now_ms);
+            }
             if self.framing == Framing::Sized {
                 reply.out.extend_from_slice(&[0; 4]);
             }

@@ -43,7 +43,7 @@ use crate::frontend::redis::operation::{
     Expected, UNEXPECTED, Write, condition_level, get, idempotency_key, is_exact, with_decoded,
 };
 use crate::frontend::redis::route::FORWARDED_BYTES_MAX;
-use crate::frontend::redis::ttl::{self, StartedTtl};
+use crate::frontend::redis::ttl::StartedTtl;
 use crate::frontend::redis::turns::{ScriptClient, Waiter};
 use crate::frontend::redis::{hold, script, watch};
 use crate::metadata::namespaces::Mode;
@@ -633,10 +633,11 @@ impl Queue {
         let Base { mut entry, version, size, .. } = base.unwrap_or_default();
         let version =
             if schema.current_id(namespace) == namespace { version } else { watch::FLUSHED };
-        let (mut moment, mut started) = (ReplyContext::of(requests.cx), StartedTtl::default());
-        if schema.resolve(namespace).is_some_and(|it| it.mode == Mode::Linearizable) {
-            moment.now_ms = ttl::while_live(&entry, moment.now_ms);
-        }
+        let moment = match schema.resolve(namespace).map(|it| it.mode) {
+            Some(Mode::Linearizable) => ReplyContext::of_linearizable(requests.cx, &entry),
+            _ => ReplyContext::of(requests.cx),
+        };
+        let mut started = StartedTtl::default();
         let default_ttl_ms = requests.cx.schema.resolve(namespace).map_or(0, |it| it.ttl_ms);
         let (count_max, mut count) = (self.batch(count_max).count(), 0);
         let (mut reply_bytes, mut work_bytes) = (0, 0);
@@ -656,7 +657,8 @@ impl Queue {
             // If a plain SET is refused, the value is still unknown.
             let is_unknown = condition == Condition::Always && !entry.is_changed;
             let is_full = reply_bytes >= BATCH_REPLY_BYTES || work_bytes >= BATCH_WORK_BYTES;
-            if is_unknown || is_full {
+            if is_unknown || is_full || (moment.horizon_ms.is_some() && moment.has_expired(&entry))
+            {
                 break;
             }
         }

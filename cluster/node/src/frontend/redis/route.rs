@@ -220,6 +220,11 @@ pub(super) fn replicated_set<D: Disk, R: Runtime>(
         return set(requests, (connection, place), deadline, token, blind, take);
     }
     let RequestHandler { cx, replication, .. } = requests;
+    // Nodes of these format versions expect the end of a TTL.
+    let blind = match blind.ttl {
+        Ttl::Millis(ttl_ms) => BlindSet { ttl: Ttl::At(cx.wall.as_millis() + ttl_ms), ..blind },
+        _ => blind,
+    };
     let (origin, shard) = (Origin::Redis(connection, place), cx.map.shard_of(token));
     let label = || Label::new("put", blind.namespace, blind.key);
     if shard != cx.map.own() {
@@ -233,12 +238,7 @@ pub(super) fn replicated_set<D: Disk, R: Runtime>(
     let is_sent = remote_queue(cx, replication, token, blind.namespace).is_some_and(|route| {
         cx.timings.track(&origin, Stage::Queue, label());
         let mut body = cx.network.buffers.take();
-        // This message carries no TTL to another node.
-        let ttl = match blind.ttl {
-            Ttl::Millis(ttl_ms) => Ttl::At(cx.wall.as_millis() + ttl_ms),
-            other => other,
-        };
-        message::encode_set(&mut body, token, BlindSet { ttl, ..blind });
+        message::encode_set(&mut body, token, blind);
         replication.forward_redis_change(cx, route, deadline, blind.namespace, body, origin).is_ok()
     });
     if !is_sent {

@@ -289,7 +289,7 @@ fn execute<D: Disk, R: Runtime>(
         session.quota.charge(|| quota::demand(1, arguments));
         let label = || Label::of_namespace("script", namespace);
         handler.cx.timings.count_immediate(Immediate::Script, label);
-        let ReplyContext { now_ms, random, size_max } = ReplyContext::of(handler.cx);
+        let ReplyContext { now_ms, random, size_max, .. } = ReplyContext::of(handler.cx);
         session.reply(out, |reply| {
             let call =
                 Call { arguments: resolved.as_ref(), now_ms, chance: random, size_max, reply };

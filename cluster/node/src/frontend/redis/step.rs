@@ -435,7 +435,7 @@ mod tests {
         ["command", "old", "new"].iter().for_each(|it| arguments.push(it.as_bytes()));
         let mut step =
             Step::Transfer(Box::new(Transfer::new(verb, arguments.as_ref(), 0).unwrap()));
-        let (mut out, moment) = (Vec::new(), ReplyContext { now_ms: 0, random: 0, size_max: 0 });
+        let (mut out, moment) = (Vec::new(), ReplyContext::default());
         let mut is_done = false;
         for answer in answers {
             assert!(!is_done, "{verb:?} ended before {answer:?}");
@@ -542,8 +542,7 @@ mod tests {
         ["INCR", "k"].iter().for_each(|it| arguments.push(it.as_bytes()));
         let change = Change::new(NamespaceId(0), b"k", false).with(Verb::Incr, arguments);
         for mut step in [Step::Set, Step::Change(ChangeStep::new(change))] {
-            let (mut out, moment) =
-                (Vec::new(), ReplyContext { now_ms: 0, random: 0, size_max: 0 });
+            let (mut out, moment) = (Vec::new(), ReplyContext::default());
             let reply = &mut Reply { out: &mut out, is_resp3: false };
             let answer = Answer::Raw(status, body.as_slice().into());
             assert!(step.take(&answer, reply, moment, &mut SessionEffects::default()));
@@ -556,7 +555,7 @@ mod tests {
     fn scan_reports_the_failure_of_another_node() {
         let mut step = Step::Walk(Box::new(Walk::new(Verb::Dbsize, NamespaceId(0), 0)));
         let (status, body) = Answer::Failure(Failure::new(Status::BUSY, "overloaded")).to_bytes();
-        let (mut out, moment) = (Vec::new(), ReplyContext { now_ms: 0, random: 0, size_max: 0 });
+        let (mut out, moment) = (Vec::new(), ReplyContext::default());
         let reply = &mut Reply { out: &mut out, is_resp3: false };
         let answer = Answer::Raw(status, body.as_slice().into());
         assert!(step.take(&answer, reply, moment, &mut SessionEffects::default()));

@@ -8,7 +8,6 @@
 use annulus_engine::disk::Disk;
 use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::change::Entry;
 use annulus_net::redis::expiry::Unit;
 use annulus_net::redis::request::Arguments;
 use annulus_net::wire::fields::Ttl;
@@ -65,26 +64,40 @@ pub(super) fn of_put(expiry_ms: u64, ttl_ms: u64) -> Ttl {
     }
 }
 
-/// The time at which commands change a value that was found live. By a later one, they would delete the value, although
-/// only this node's clock may have reached its expiry time.
+/// The time at which a command runs. If it names an expiry time that only this node's clock may have reached, it runs
+/// before that time. It then stores the value instead of deleting it, and the clocks of a majority end it.
 #[inline]
-pub(super) fn while_live(entry: &Entry, now_ms: u64) -> u64 {
-    entry.expiry_ms.checked_sub(1).map_or(now_ms, |last_ms| now_ms.min(last_ms))
+pub(super) fn before_named_time(arguments: Arguments<'_>, horizon_ms: u64, now_ms: u64) -> u64 {
+    let named = time_argument(arguments).filter(|(unit, _)| unit.is_moment);
+    match named.and_then(|(unit, time)| unit.moment(time, now_ms).ok()) {
+        Some(named_ms) if named_ms > horizon_ms.max(1) => now_ms.min(named_ms - 1),
+        _ => now_ms,
+    }
 }
 
 /// Whether the command names a TTL that ends at `expiry_ms`.
 fn starts_ttl(arguments: Arguments<'_>, now_ms: u64, expiry_ms: u64) -> bool {
-    let is = |name: &str| arguments.get(0).eq_ignore_ascii_case(name.as_bytes());
-    let ends_then = |unit: Unit, at: usize| {
-        !unit.is_moment
-            && at < arguments.len()
-            && unit.moment(arguments.get(at), now_ms) == Ok(expiry_ms)
+    time_argument(arguments)
+        .is_some_and(|(unit, time)| !unit.is_moment && unit.moment(time, now_ms) == Ok(expiry_ms))
+}
+
+/// The argument with the TTL or the expiry time that a command sets.
+fn time_argument(arguments: Arguments<'_>) -> Option<(Unit, &[u8])> {
+    let is = |at: usize, name: &str| arguments.get(at).eq_ignore_ascii_case(name.as_bytes());
+    let last_option = |first: usize| {
+        let mut options = (first..arguments.len().saturating_sub(1)).rev();
+        options.find_map(|at| Some((Unit::of_option(arguments.get(at))?, arguments.get(at + 1))))
     };
-    if is("set") || is("getex") {
-        return (2..arguments.len())
-            .any(|at| Unit::of_option(arguments.get(at)).is_some_and(|it| ends_then(it, at + 1)));
-    }
-    let is_seconds = is("expire") || is("setex");
-    (is_seconds || is("pexpire") || is("psetex") || is("restore"))
-        && ends_then(Unit { is_seconds, is_moment: false }, 2)
+    let (is_seconds, is_moment) = match () {
+        () if arguments.len() < 3 => return None,
+        () if is(0, "set") => return last_option(3),
+        () if is(0, "getex") => return last_option(2),
+        () if is(0, "expire") || is(0, "setex") => (true, false),
+        () if is(0, "pexpire") || is(0, "psetex") => (false, false),
+        () if is(0, "expireat") => (true, true),
+        () if is(0, "pexpireat") => (false, true),
+        () if is(0, "restore") => (false, (4..arguments.len()).any(|at| is(at, "absttl"))),
+        () => return None,
+    };
+    Some((Unit { is_seconds, is_moment }, arguments.get(2)))
 }

@@ -143,13 +143,15 @@ impl Clock {
         is_new
     }
 
-    /// Whether this node needs that node's time before it accepts writes.
+    /// Whether this node needs that node's time before it accepts writes, or decides an expiry.
     pub(crate) fn wants_time_of<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
         node: NodeId,
     ) -> bool {
-        cx.watched.serving.clock() == ClockState::Unknown && self.ahead_us(node).is_none()
+        let is_unconfirmed = self.monitor.as_ref().is_some_and(|it| !it.is_confirmed());
+        (is_unconfirmed || cx.watched.serving.clock() == ClockState::Unknown)
+            && self.ahead_us(node).is_none()
     }
 
     /// How far another node's clock is ahead of this node's time, in microseconds, if shard 0 knows it.

@@ -195,6 +195,42 @@ fn acceptor_that_is_ahead_lengthens_no_ttl() {
 }
 
 #[test]
+fn acceptor_that_is_far_ahead_starts_no_ttl_while_a_replica_is_missing() {
+    let mut clocks = Clocks::new();
+    clocks.cluster.cut_off(3);
+    clocks.set_error(2, 300 * ERROR_US);
+    let (keys, began_ms) = (clocks.keys(1, 1), clocks.true_ms());
+    let put = clocks.put(&keys[0], Ttl::Millis(TTL_MS), Condition::Always);
+    let ids = begin(&mut clocks.cluster, 1, [put].into_iter());
+    clocks.cluster.run(300 * MS);
+    clocks.set_error(2, 0);
+    assert_eq!(clocks.cluster.wait(1, ids[0]).0, Status::OK);
+    clocks.assert_ttl(&keys[0], began_ms);
+}
+
+#[test]
+fn redis_expiry_time_that_only_one_clock_has_reached_deletes_no_key() {
+    let commands = [
+        "SET key 1 NX PXAT time",
+        "SET key 1\r\nPEXPIREAT key time",
+        "SET key 1\r\nGETEX key PXAT time",
+        "MULTI\r\nINCR key\r\nPEXPIREAT key time\r\nEXEC",
+    ];
+    let mut clocks = Clocks::new();
+    let (keys, named_ms) = (clocks.keys(1, commands.len() + 1), clocks.true_ms() + TTL_MS);
+    let time = |ms| annulus_net::redis::expiry::to_unix_ms(ms).to_string();
+    clocks.set_error(1, ERROR_US);
+    for (command, key) in commands.iter().zip(&keys[1..]) {
+        clocks.redis(&command.replace("key", key).replace("time", &time(named_ms)));
+        assert_eq!(clocks.read(key), Some((b"1".to_vec(), named_ms)), "{command}");
+    }
+    clocks.set_error(1, 0);
+    let past = time(clocks.true_ms() - 1_000);
+    clocks.redis(&format!("SET {0} 5\r\nPEXPIREAT {0} {past}\r\nINCR {0}", keys[0]));
+    assert_eq!(clocks.read(&keys[0]), Some((b"1".to_vec(), 0)));
+}
+
+#[test]
 fn skew_within_the_allowed_offset_only_delays_an_expiry() {
     for ahead in [1, 2] {
         let mut clocks = Clocks::new();

@@ -18,7 +18,7 @@ use crate::context::Context;
 use crate::context::answer::{RedisOperationId, StoredValue};
 use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::script;
-use crate::frontend::redis::ttl::{self, StartedTtl};
+use crate::frontend::redis::ttl::StartedTtl;
 
 impl ChangeQueues {
     /// See [`Responder::reapply_redis_changes`](crate::context::answer::Responder::reapply_redis_changes).
@@ -45,11 +45,12 @@ impl ChangeQueues {
         let size = Some(base.value.map_or(0, |it| it.len())).filter(|it| has_room(*it))?;
         let mut entry =
             base.value.map(|it| Entry::stored(it.to_vec(), base.expiry_ms)).unwrap_or_default();
-        let (mut moment, mut started) = (ReplyContext::of(cx), StartedTtl::default());
-        moment.now_ms = ttl::while_live(&entry, moment.now_ms);
+        let (moment, mut started) =
+            (ReplyContext::of_linearizable(cx, &entry), StartedTtl::default());
         let (mut reply_bytes, mut work_bytes) = (0, 0);
         for Queued { change, reply, .. } in changes.iter_mut().take(*count) {
             if work_bytes > 2 * BATCH_WORK_BYTES
+                || moment.has_expired(&entry)
                 || (change.has_script() && (script::must_yield() || !budget.keeps_reply(0)))
             {
                 return None;

@@ -343,13 +343,16 @@ pub(crate) enum Command {
         This command requires a majority of the metadata nodes. If that majority is lost, use \
         `annulus recover`.")]
     Replace(ReplaceArguments),
-    /// Continue with the surviving nodes after a majority is lost for good.
+    /// Continue with the remaining data after a majority of the nodes or disks is lost.
     #[command(after_help = "Examples:\n  \
         annulus recover\n  \
-        annulus recover 2 3 --yes\n\n\
+        annulus recover 2 3 --yes\n  \
+        annulus recover --force\n\n\
         Removes the lost nodes, and waits until their partitions have moved. Acknowledged writes that \
         only those nodes had are lost, and they can never rejoin with their old data directories.\n\n\
-        --force is required if a surviving node has a new or damaged disk and has not caught up, if a node of a \
+        With --force, it also accepts the losses that `annulus status` reports after damage, even if no node is \
+        down.\n\n\
+        --force is also required if a surviving node has a new or damaged disk and has not caught up, if a node of a \
         bootstrap list never started, or if a linearizable namespace has lost a majority of its replicas \
         although a majority of the nodes is up.")]
     Recover(RecoverArguments),

@@ -56,7 +56,8 @@ pub(super) fn run(arguments: RecoverArguments) -> Outcome {
     let further_loss = RefCell::new(None);
     let is_done = |status: &ClusterStatus| {
         let mut further = status.pending_losses().filter(|it| it.cause != LossCause::LostDrives);
-        further_loss.replace(further.find(|it| !plan.losses.contains(it)).map(ToString::to_string));
+        let is_later = status.membership().map(|it| it.schema_epoch) > plan.schema_epoch;
+        further_loss.replace(further.find(|_| is_later).map(ToString::to_string));
         further_loss.borrow().is_some()
             || (status.nodes.iter().all(|it| !plan.lost.contains(&it.id))
                 && status.incomplete_nodes().is_empty()
@@ -120,7 +121,8 @@ fn describe(plan: &RecoveryPlan) -> String {
         [] => String::new(),
         nodes => format!(
             "WARNING: the data of {} is damaged, or incomplete after a start with an empty data directory or drive. Keys \
-             that no intact disk has are lost, also in namespaces that only the affected disks contain.\n",
+             that no intact disk has are lost or revert to older values, also in namespaces that only the affected disks \
+             contain.\n",
             name_nodes(nodes)
         ),
     };

@@ -540,6 +540,22 @@ fn sole_replica_keeps_its_hole_across_a_restart_until_the_loss_is_accepted() {
     }
 }
 
+/// The node to which a partition moves has none of its writes yet, so they had never reached a second disk.
+#[test]
+fn damage_of_a_sole_replica_is_a_loss_although_its_partition_is_moving() {
+    let options = ClusterOptions { has_cache: false, spares: 1, ..options(1, 1, LWW) };
+    let mut cluster = start(&options);
+    write(&mut cluster, 0, 0..KEYS, put(LWW));
+    flush_and_damage(&mut cluster, 0);
+    cluster.join_next();
+    wait(&mut cluster, "the loss is recorded", |it| pending_losses(it) == 1);
+    cluster.drive(20 * SECOND);
+    assert!(is_damaged(&cluster, 0));
+    accept_loss(&mut cluster);
+    wait(&mut cluster, "the damage ends", |it| !is_damaged(it, 0) && pending_losses(it) == 0);
+    wait(&mut cluster, "the moves end", |it| it.map().is_some_and(|map| map.is_settled()));
+}
+
 /// Each partition is first found to be damaged on the other replica too.
 #[test]
 fn many_partitions_that_are_damaged_on_two_replicas_are_rebuilt_without_pauses() {

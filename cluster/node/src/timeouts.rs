@@ -204,6 +204,8 @@ pub(crate) const REBUILD_PAUSE_NANOS_MAX: u64 = 8_000_000_000;
 /// How long a node that may have lost hints shows that to the rebuilds of others, once all members are connected. By then,
 /// catch-up has found the damage that keeps a replica from passing such a write on.
 pub(crate) const HINT_AMNESIA_NANOS: u64 = 10_000_000_000;
+/// The same while a replica of the partition reports damage, which its rebuild usually ends much sooner.
+pub(crate) const HINT_AMNESIA_NANOS_MAX: u64 = 50_000_000_000;
 /// How often the trees are resized to the number of keys.
 pub(crate) const TREE_SIZES_NANOS: u64 = 600_000_000_000;
 

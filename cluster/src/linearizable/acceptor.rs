@@ -224,13 +224,20 @@ impl Promises {
         floor
     }
 
-    /// Whether no ballot of the key was granted since [`Promises::begin_watch`].
+    /// Whether no ballot of the key was granted since [`Promises::begin_watch`]. If so, a ballot that is only prepared
+    /// will not be granted either, because its read may miss the record that the caller now stores.
     #[doc(hidden)]
     #[must_use]
-    pub fn is_unpromised(&self, token: Token) -> bool {
-        self.watch
+    pub fn keep_unpromised(&mut self, token: Token) -> bool {
+        let is_unpromised = self
+            .watch
             .as_ref()
-            .is_some_and(|(range, granted)| range.contains(token) && !granted.contains(&token))
+            .is_some_and(|(range, granted)| range.contains(token) && !granted.contains(&token));
+        if is_unpromised && let Some(ballot) = self.held.get(token).map(|it| it.ballot) {
+            self.held.take(token);
+            self.raise(token.partition(self.partition_bits), ballot);
+        }
+        is_unpromised
     }
 
     /// From now on, any key counts as promised.
@@ -313,6 +320,18 @@ mod tests {
         assert!(promises.grant(T, Timestamp(13)) && promises.accepts(T, Timestamp(13), P));
         promises.merged(T, Timestamp(13));
         assert!(!promises.accepts(T, Timestamp(13), P) && promises.is_empty());
+    }
+
+    #[test]
+    fn record_stored_behind_the_fence_voids_a_ballot_that_is_only_prepared() {
+        let (mut promises, other) = (promises(), Token(8));
+        promises.begin_watch(TokenRange { first: T, last: other });
+        promises.prepare(T, Timestamp(20), P).unwrap();
+        promises.prepare(other, Timestamp(21), P).unwrap();
+        assert!(promises.grant(other, Timestamp(21)) && !promises.keep_unpromised(other));
+        assert!(promises.keep_unpromised(T) && !promises.grant(T, Timestamp(20)));
+        assert_eq!(promises.prepare(T, Timestamp(20), P), Err(Timestamp(20)));
+        assert!(promises.accepts(other, Timestamp(21), P));
     }
 
     #[test]
@@ -413,9 +432,8 @@ mod tests {
         }
         assert_eq!(promises.begin_watch(range), Timestamp(20));
         assert!(!promises.accepts(T, Timestamp(20), P) && !promises.grant(T, Timestamp(20)));
-        assert!(promises.accepts(outside, Timestamp(20), P) && !promises.is_unpromised(outside));
+        assert!(promises.accepts(outside, Timestamp(20), P) && !promises.keep_unpromised(outside));
         promises.prepare(T, late, Q).unwrap();
-        assert!(promises.is_unpromised(T), "the proposer was sent nothing");
-        assert!(promises.grant(T, late) && !promises.is_unpromised(T));
+        assert!(promises.grant(T, late) && !promises.keep_unpromised(T));
     }
 }

@@ -144,8 +144,8 @@ pub(crate) struct RecoverArguments {
     /// Do not ask for confirmation. Required if stdin is not a terminal.
     #[arg(long, short)]
     pub(crate) yes: bool,
-    /// Continue even if a surviving node's data is incomplete, or if linearizable keys could revert
-    /// while a majority of the nodes is up. Data can be lost in both cases.
+    /// Accept a recorded loss, incomplete data on a surviving node, or that linearizable keys revert
+    /// while a majority of the nodes is up.
     #[arg(long)]
     pub(crate) force: bool,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! Detects that the removal of a node would let linearizable keys revert.
+//! Detects that the removal of a node would let linearizable keys revert, and records what a removal loses.
 //!
 //! A linearizable write is acknowledged by a majority of its replicas. If that many are removed or have lost their
 //! disks, the remaining ones may have an older value, and would serve it.
@@ -10,9 +10,10 @@ use std::collections::BTreeSet;
 use annulus_cluster::member::majority;
 use annulus_cluster::rebalance::MemberState;
 use annulus_cluster::{NodeId, Topology};
-use annulus_engine::model::PlacementGroup;
+use annulus_engine::model::{PlacementGroup, Timestamp, WallMicros};
 
 use crate::health::is_replaced;
+use crate::metadata::namespaces::losses::{Loss, LossCause};
 use crate::metadata::namespaces::{Mode, Refusal, Schema};
 
 /// Part of the refusal of `check_removal`.
@@ -82,6 +83,65 @@ pub(crate) fn check_concurrent_removal(schema: &Schema, node: NodeId) -> Result<
     check_removal(schema, &topology, &[node.0], &BTreeSet::new())
 }
 
+/// Records a loss if the change from `before` has force-removed a majority of some replicas. The removal accepts it.
+pub(crate) fn record_removal(schema: &mut Schema, before: &Schema, now: WallMicros) {
+    let members = schema.map().into_iter().flat_map(|map| &map.members);
+    let dead: BTreeSet<NodeId> =
+        members.filter(|it| it.state == MemberState::Dead).map(|it| it.info.id).collect();
+    let Some(removed) = dead.iter().find(|it| !is_replaced(before, **it)) else { return };
+    // Computing the rings is expensive, and rarely needed.
+    let map = before.map().filter(|_| before.iter().any(|it| dead.len() >= majority(it.n.into())));
+    let Some(Ok(topology)) =
+        map.map(|it| Topology::of_map(*removed, it, before.placement_groups()))
+    else {
+        return;
+    };
+    let is_lost = |replicas: &[NodeId]| {
+        let gone = || replicas.iter().filter(|it| dead.contains(it));
+        gone().count() >= majority(replicas.len()) && gone().any(|it| !is_replaced(before, *it))
+    };
+    let lost = topology.partitions().filter(|it| is_lost(topology.replicas(*it)));
+    schema.record_loss(&Loss {
+        cause: LossCause::LostDrives,
+        ranges: lost.map(|it| it.range(topology.partition_bits())).collect(),
+        newest: Timestamp::new(now, 0),
+        nodes: dead,
+        found_at: now,
+        epoch: before.epoch(),
+        is_accepted: true,
+    });
+}
+
 fn list<'a>(nodes: impl IntoIterator<Item = &'a u32>) -> String {
     nodes.into_iter().map(u32::to_string).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_cluster::rebalance::ClusterMap;
+
+    use super::*;
+    use crate::commands::loss_report::LossReport;
+    use crate::metadata::compression::Compression;
+    use crate::metadata::namespaces::Settings;
+    use crate::metadata::namespaces::losses::LOSSES_LEVEL;
+
+    #[test]
+    fn forced_removal_records_a_loss_where_it_takes_a_majority() {
+        let map = ClusterMap::found(7, 1, 9, (1..=5).map(crate::metadata::test_node).collect());
+        let mut schema = Schema::new(Compression::Lz4).founded(map);
+        schema.raise(LOSSES_LEVEL);
+        let single = Settings { n: Some(1), ..Settings::default() };
+        schema.create("single", &single, Compression::Lz4).unwrap();
+        let mut remove = |node| {
+            let (before, mut map) = (schema.clone(), schema.map().unwrap().clone());
+            map.remove_lost(&[NodeId(node)]).unwrap();
+            schema.set_map(map);
+            record_removal(&mut schema, &before, WallMicros(1));
+            assert_eq!(schema.pending_losses().count(), 0);
+            LossReport::all(&schema).into_iter().flat_map(|it| it.namespaces).collect::<Vec<_>>()
+        };
+        assert_eq!(remove(4), ["single"]);
+        assert_eq!(remove(5), ["default", "single"]);
+    }
 }

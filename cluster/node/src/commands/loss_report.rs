@@ -25,6 +25,9 @@ pub struct LossReport {
     pub namespaces: Vec<String>,
     /// When the loss was found, in milliseconds since the Unix epoch.
     pub found_at_ms: u64,
+    /// The schema epoch in which its last part was recorded. Accepting the loss does not change it.
+    #[serde(default)]
+    pub epoch: u64,
     /// Whether an operator has accepted it.
     pub is_accepted: bool,
 }
@@ -40,6 +43,7 @@ impl LossReport {
                 .map(|it| it.name.clone())
                 .collect(),
             found_at_ms: loss.found_at.0.saturating_add(EPOCH_UNIX_MICROS) / 1000,
+            epoch: loss.epoch,
             is_accepted: loss.is_accepted,
         });
         reports.collect()

@@ -18,7 +18,7 @@ use crate::commands::loss_report::LossReport;
 use crate::commands::{ClusterStatus, NodeRow, NodeState, NsOutcome, loss};
 use crate::health::Fault;
 use crate::metadata::member_commands::Join;
-use crate::metadata::namespaces::losses::{Loss, LossCause};
+use crate::metadata::namespaces::losses::{LOSSES_LEVEL, Loss, LossCause};
 use crate::metadata::namespaces::{
     Mode, Namespace, Refusal, Schema, TopologySettings, renew_feeds, renew_feeds_after_removal,
 };
@@ -44,6 +44,10 @@ pub struct Recover {
     /// Whether to accept what [`RecoveryPlan::requires_force`] warns of.
     #[serde(default)]
     pub force: bool,
+    /// [`RecoveryPlan::schema_epoch`] of the plan that was shown. Damage that was recorded later is not accepted.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schema_epoch: Option<u64>,
 }
 
 /// The reply of `members.recover`.
@@ -70,6 +74,10 @@ pub struct RecoveryPlan {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub losses: Vec<LossReport>,
+    /// The epoch of the schema with those losses; absent before format version 6.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schema_epoch: Option<u64>,
     /// The loss that the removal of the nodes causes.
     #[serde(skip)]
     removal: Option<Loss>,
@@ -83,7 +91,7 @@ pub struct NamespaceLoss {
     pub name: String,
     /// All of its partitions.
     pub partitions: u32,
-    /// Those without a complete surviving replica. All their keys may be lost.
+    /// Those whose replicas are all lost or emptied. All their keys may be lost.
     pub partitions_lost: u32,
     /// Those with a surviving replica that may lack acknowledged writes.
     pub partitions_at_risk: u32,
@@ -200,7 +208,8 @@ pub(crate) enum RecoveryError {
     )]
     HasMajority,
     #[error(
-        "cannot accept the loss while node {0} is down: start that node, or replace it as `annulus status` shows"
+        "cannot accept the loss while node {0} is down: start that node. If it is lost for good, replace it as \
+         `annulus status` shows, or if that is refused, run `annulus recover {0} --force`"
     )]
     DownBesideLoss(u32),
     #[error(
@@ -217,6 +226,14 @@ pub(crate) enum Method {
     Register,
     /// By storing a schema that supersedes the register.
     Force,
+}
+
+/// How much of a partition a replica may have lost.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lack {
+    Nothing,
+    Some,
+    Everything,
 }
 
 fn list(nodes: &[u32]) -> String {
@@ -412,18 +429,26 @@ impl Recover {
             return Err(incomplete.map_or(RecoveryError::NothingLost, RecoveryError::CatchingUp));
         }
         let has_majority = method == Method::Register && !status.is_half_lost(&membership);
-        let mut incomplete = status.incomplete_nodes();
+        let emptied = status.incomplete_nodes();
+        let mut incomplete = emptied.clone();
         let damaged = status.details.iter().filter(|(_, it)| it.faults.contains(Fault::Damaged));
-        incomplete.extend(damaged.map(|(id, _)| *id));
+        let damaged: BTreeSet<u32> = damaged.map(|(id, _)| *id).collect();
+        incomplete.extend(&damaged);
         let may_revert = awaits_acceptance
             || loss::check_removal(schema, topology, &lost, &status.nodes_with_lost_data())
                 .is_err();
+        let has_damage_loss = losses.iter().any(|it| it.cause != LossCause::LostDrives);
+        // The node may only be restarting, and the operator has not asked for its removal.
+        if let Some(node) =
+            lost.first().filter(|_| has_majority && has_damage_loss && self.nodes.is_empty())
+        {
+            return Err(RecoveryError::DownBesideLoss(*node));
+        }
         if has_majority && !is_applied && !may_revert {
             let is_awaited = lost.first().filter(|_| !losses.is_empty());
             return Err(is_awaited
                 .map_or(RecoveryError::HasMajority, |it| RecoveryError::DownBesideLoss(*it)));
         }
-        let has_damage_loss = losses.iter().any(|it| it.cause != LossCause::LostDrives);
         let requires_force =
             !is_applied && (has_majority || has_damage_loss || !incomplete.is_empty());
         if requires_force && self.confirmed && !self.force {
@@ -434,9 +459,13 @@ impl Recover {
         let mut lost_data_centres = membership.data_centres;
         lost_data_centres.retain(|dc| survivors().all(|it| it.dc != *dc));
         let lacks = |node: NodeId, partition: PartitionId| {
-            lost.contains(&node.0)
-                || (incomplete.contains(&node.0)
-                    && !status.has_intact_drive(node, topology, partition))
+            let is_emptied =
+                emptied.contains(&node.0) && !status.has_intact_drive(node, topology, partition);
+            match () {
+                () if lost.contains(&node.0) || is_emptied => Lack::Everything,
+                () if damaged.contains(&node.0) => Lack::Some,
+                () => Lack::Nothing,
+            }
         };
         let plan = RecoveryPlan {
             survivors: survivors().map(|it| it.id.0).collect(),
@@ -450,6 +479,8 @@ impl Recover {
             incomplete: incomplete.into_iter().collect(),
             requires_force,
             losses,
+            schema_epoch: (schema.level() >= LOSSES_LEVEL)
+                .then(|| self.schema_epoch.unwrap_or(schema.epoch())),
             removal: None,
         };
         Ok((plan, method))
@@ -461,7 +492,7 @@ impl NamespaceLoss {
         schema: &Schema,
         namespace: &Namespace,
         topology: &Topology,
-        lacks: impl Fn(NodeId, PartitionId) -> bool,
+        lacks: impl Fn(NodeId, PartitionId) -> Lack,
     ) -> NamespaceLoss {
         let name = namespace.name.clone();
         let mut loss =
@@ -469,7 +500,8 @@ impl NamespaceLoss {
         let (group, bits) = (namespace.id.placement_group(), topology.partition_bits());
         for partition in topology.partitions().filter(|it| it.placement_group(bits) == group) {
             let replicas = topology.replicas(partition);
-            let gone = replicas.iter().filter(|node| lacks(**node, partition)).count();
+            let gone = replicas.iter().filter(|it| lacks(**it, partition) != Lack::Nothing).count();
+            let is_lost = replicas.iter().all(|it| lacks(*it, partition) == Lack::Everything);
             // The fewest replicas that have an acknowledged write. A quorum may be that of one data centre.
             let all = u8::try_from(replicas.len()).unwrap_or(u8::MAX);
             let fewest = namespace.dc.values().copied().min().map_or(all, |it| it.min(all));
@@ -478,11 +510,11 @@ impl NamespaceLoss {
                 Mode::Lww | Mode::Siblings => namespace.w.of(fewest).into(),
             };
             loss.partitions += 1;
-            loss.partitions_lost += u32::from(gone == replicas.len());
+            loss.partitions_lost += u32::from(is_lost);
             let is_recorded =
                 schema.pending_losses().any(|it| it.ranges.overlaps(&partition.range(bits)));
             loss.partitions_at_risk +=
-                u32::from(gone < replicas.len() && (gone >= acknowledging || is_recorded));
+                u32::from(!is_lost && (gone >= acknowledging || is_recorded));
         }
         loss
     }
@@ -492,7 +524,12 @@ impl RecoveryPlan {
     /// The request that executes this plan, and accepts no more loss than it shows.
     #[must_use]
     pub fn confirmation(&self) -> Recover {
-        Recover { nodes: self.lost.clone(), confirmed: true, force: self.requires_force }
+        Recover {
+            nodes: self.lost.clone(),
+            confirmed: true,
+            force: self.requires_force,
+            schema_epoch: self.schema_epoch,
+        }
     }
 
     /// Makes the plan record a loss if its removals may lose acknowledged writes.
@@ -513,7 +550,7 @@ impl RecoveryPlan {
     }
 
     fn accept_losses(&self, schema: &mut Schema) {
-        schema.accept_losses();
+        schema.accept_losses(self.schema_epoch.unwrap_or_default());
         self.removal.iter().for_each(|loss| schema.record_loss(loss));
         renew_feeds(schema, 0);
     }

@@ -99,9 +99,9 @@ impl LateRecords {
         self.promises.borrow_mut().begin_watch(range)
     }
 
-    /// See [`Promises::is_unpromised`].
-    pub(crate) fn is_unpromised(&self, token: Token) -> bool {
-        self.promises.borrow().is_unpromised(token)
+    /// See [`Promises::keep_unpromised`].
+    pub(crate) fn keep_unpromised(&self, token: Token) -> bool {
+        self.promises.borrow_mut().keep_unpromised(token)
     }
 
     pub(crate) fn end_watch(&self) {

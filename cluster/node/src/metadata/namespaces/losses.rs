@@ -30,7 +30,7 @@ pub(super) const LOSSES_SIZE_MAX: usize =
     1 + (ACCEPTED_MAX + LossCause::ALL.len()) * (28 + 4 * NODES_MAX + 16 * RANGES_MAX);
 
 /// Why writes may be lost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum LossCause {
@@ -185,11 +185,15 @@ impl Schema {
         self.insert_loss(Loss { epoch: self.epoch, ..found.clone() });
     }
 
-    /// Accepts all recorded losses.
-    pub(crate) fn accept_losses(&mut self) {
-        let pending = self.losses.split_off(self.losses.len() - self.pending_losses().count());
-        self.epoch += u64::from(!pending.is_empty());
-        pending.into_iter().for_each(|loss| self.insert_loss(Loss { is_accepted: true, ..loss }));
+    /// Accepts the losses that an operator has seen in the schema with this epoch. Lost drives only wait for such a
+    /// command, so its plan covers them even if they are recorded later.
+    pub(crate) fn accept_losses(&mut self, shown_epoch: u64) {
+        let is_shown = |it: &mut Loss| {
+            !it.is_accepted && (it.epoch <= shown_epoch || it.cause == LossCause::LostDrives)
+        };
+        let shown: Vec<Loss> = self.losses.extract_if(.., is_shown).collect();
+        self.epoch += u64::from(!shown.is_empty());
+        shown.into_iter().for_each(|loss| self.insert_loss(Loss { is_accepted: true, ..loss }));
     }
 
     fn insert_loss(&mut self, mut loss: Loss) {
@@ -263,7 +267,9 @@ mod tests {
         let linearizable = Settings { mode: Some(Mode::Linearizable), ..Settings::default() };
         schema.create("locks", &linearizable, Compression::Lz4).unwrap();
         assert!(schema.reverting_loss().is_some());
-        schema.accept_losses();
+        schema.accept_losses(loss.epoch);
+        assert!(schema.reverting_loss().is_some(), "the operator had not seen it");
+        schema.accept_losses(schema.epoch());
         let accepted = schema.clone();
         schema.record_loss(&loss);
         assert_eq!((&schema, schema.reverting_loss()), (&accepted, None));
@@ -275,7 +281,7 @@ mod tests {
     fn losses_stay_bounded_and_survive_their_encoding() {
         let mut schema = schema();
         for round in 0..20 {
-            schema.accept_losses();
+            schema.accept_losses(schema.epoch());
             for cause in LossCause::ALL {
                 let loss = found(&schema, cause, (0..300).map(|it| it * it + round));
                 schema.record_loss(&loss);

@@ -3,6 +3,8 @@
 //! Invariant: a range counts as recorded only once this node has adopted a schema with its loss. Until then its replica
 //! stays damaged or incomplete, so a restart finds the loss again.
 
+use std::collections::BTreeMap;
+
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, TokenRange};
 use annulus_engine::runtime::Runtime;
@@ -10,16 +12,30 @@ use annulus_engine::tables::Ranges;
 
 use crate::commands::change::MetadataChange;
 use crate::context::Context;
-use crate::metadata::namespaces::losses::Loss;
+use crate::metadata::namespaces::losses::{Loss, LossCause};
 use crate::replication::membership::consensus::Registers;
 use crate::timeouts::RENEWAL_RETRY_NANOS;
+
+/// The ranges whose loss is in the schema. Each cause has other consequences, so none stands for another.
+#[derive(Clone, Debug, Default)]
+pub(in crate::replication) struct Recorded(BTreeMap<LossCause, Ranges>);
+
+impl Recorded {
+    pub(in crate::replication) fn covers(&self, cause: LossCause, range: TokenRange) -> bool {
+        self.0.get(&cause).is_some_and(|it| it.covers(&range))
+    }
+
+    pub(in crate::replication) fn within(&self, range: TokenRange) -> Recorded {
+        Recorded(self.0.iter().map(|(cause, it)| (*cause, it.within(&range).collect())).collect())
+    }
+}
 
 /// The losses of one service of a shard.
 #[derive(Debug, Default)]
 pub(in crate::replication) struct LossRecorder {
     /// At most one for each cause and state of acceptance.
     pending: Vec<Loss>,
-    recorded: Ranges,
+    recorded: Recorded,
     next_attempt: Instant,
 }
 
@@ -39,13 +55,13 @@ impl LossRecorder {
         !self.pending.is_empty()
     }
 
-    pub(in crate::replication) fn recorded(&self) -> &Ranges {
+    pub(in crate::replication) fn recorded(&self) -> &Recorded {
         &self.recorded
     }
 
     /// A further loss in this range is a new one.
     pub(in crate::replication) fn forget(&mut self, range: TokenRange) {
-        self.recorded.subtract(&range);
+        self.recorded.0.values_mut().for_each(|it| it.subtract(&range));
     }
 
     /// Returns whether a loss has been recorded since the last call.
@@ -66,7 +82,8 @@ impl LossRecorder {
     ) -> bool {
         let count = self.pending.len();
         for loss in self.pending.extract_if(.., |it| cx.schema.has_recorded(it)) {
-            loss.ranges.iter().for_each(|range| self.recorded.add(range));
+            let recorded = self.recorded.0.entry(loss.cause).or_default();
+            loss.ranges.iter().for_each(|range| recorded.add(range));
         }
         if cx.now >= self.next_attempt {
             self.next_attempt = cx.now.after_nanos(RENEWAL_RETRY_NANOS);

@@ -45,7 +45,7 @@ impl FeedRenewal {
             for (namespace, feed) in feeds {
                 self.outdated.entry(namespace.id).or_insert(feed.id());
             }
-        } else if !self.losses.recorded().covers(&range) {
+        } else if !self.losses.recorded().covers(LossCause::LostDrives, range) {
             let (topology, view) = (&cx.network.topology, View { shard: &cx.store, wall: cx.wall });
             let has_lost = |node: &NodeId| {
                 is_replaced(schema, *node) || tracking.has_lost(*node, partition, &view)

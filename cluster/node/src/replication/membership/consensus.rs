@@ -27,7 +27,7 @@ use annulus_cluster::coordinator::Moment;
 use annulus_cluster::message::PeerMessage;
 use annulus_cluster::rebalance::ClusterMap;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::Instant;
+use annulus_engine::model::{Instant, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
@@ -61,6 +61,7 @@ pub(crate) struct NamespaceChange {
     change: MetadataChange,
     /// The newest cluster secret of the schema by which the client was admitted.
     admitted_under: Option<ClusterSecret>,
+    requested_at: WallMicros,
 }
 
 impl NamespaceChange {
@@ -106,6 +107,9 @@ impl Change for NamespaceChange {
             Ok(outcome) => outcome,
             Err(refusal) => return Applied::Keep(Err(refusal)),
         };
+        if let Some(changed) = &mut outcome.changed {
+            crate::commands::loss::record_removal(changed, &current, self.requested_at);
+        }
         if let Some(changed) = outcome.changed.as_mut().filter(|it| it.lacks_secret())
             && let Err(error) = self.services.add_secret(changed)
         {
@@ -252,7 +256,8 @@ impl Registers {
             let truncated = truncated_names(&change, &cx.schema).map(str::to_owned);
             log_deletion(&change);
             let admitted_under = cx.schema.secrets().first().copied();
-            let change = NamespaceChange { services, change, admitted_under };
+            let change =
+                NamespaceChange { services, change, admitted_under, requested_at: cx.wall };
             match proposer.submit(moment, change, deadline, actions) {
                 Ok(id) => {
                     let until = deadline.after_nanos(SPREAD_NANOS);

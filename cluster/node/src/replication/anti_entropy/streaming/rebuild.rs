@@ -25,16 +25,20 @@ use annulus_engine::disk::Disk;
 use annulus_engine::internal::Holes;
 use annulus_engine::model::{Instant, PartitionId, TokenRange};
 use annulus_engine::runtime::Runtime;
+use annulus_engine::sstable::TableId;
 use annulus_engine::tables::Ranges;
 
 use self::attempt::{Attempt, Goal, Outcome, Terms, other_members};
 use crate::context::Context;
 use crate::context::answer::PeerRequest;
 use crate::context::view::View;
-use crate::metadata::namespaces::losses::{LOSSES_LEVEL, Loss};
+use crate::health::Fault;
+use crate::metadata::namespaces::losses::{LOSSES_LEVEL, Loss, LossCause};
 use crate::replication::anti_entropy::losses::LossRecorder;
 use crate::replication::membership::consensus::Registers;
-use crate::timeouts::{DAMAGE_CHECK_NANOS, HINT_AMNESIA_NANOS, REBUILD_PAUSE_NANOS_MAX};
+use crate::timeouts::{
+    DAMAGE_CHECK_NANOS, HINT_AMNESIA_NANOS, HINT_AMNESIA_NANOS_MAX, REBUILD_PAUSE_NANOS_MAX,
+};
 
 /// How often an attempt begins again at once because the damage has changed, before the other ranges get their turn.
 const RESTARTS_MAX: u32 = 8;
@@ -44,6 +48,8 @@ const RESTARTS_MAX: u32 = 8;
 struct Pass {
     /// The first one is under way.
     left: VecDeque<(TokenRange, Goal)>,
+    /// The damaged blocks when the pass was planned. A later one may contain records that are needed.
+    blocks: BTreeSet<(TableId, u64)>,
     restarts: u32,
     /// Whether an earlier pass has left these holes. Each block is then read again, in case its error was transient.
     is_repeated: bool,
@@ -106,7 +112,8 @@ impl Rebuild {
             self.pause_nanos =
                 (2 * self.pause_nanos).clamp(DAMAGE_CHECK_NANOS, REBUILD_PAUSE_NANOS_MAX);
             let (failed, losses) = Default::default();
-            self.pass = Some(Pass { left, restarts: 0, is_repeated, failed, losses });
+            let blocks = cx.store.damaged_blocks(TokenRange::FULL).into_iter().collect();
+            self.pass = Some(Pass { left, blocks, restarts: 0, is_repeated, failed, losses });
             self.begin_next(cx);
         }
     }
@@ -191,7 +198,13 @@ impl Rebuild {
             return (!is_delivered && cx.schema.level() >= LOSSES_LEVEL).then_some(Goal::Rebuild);
         }
         // The log may have contained hints. A replica that cannot pass their writes on must still find this mark.
-        let has_waited = |since| cx.now.nanos_since(since) >= HINT_AMNESIA_NANOS;
+        let is_damaged =
+            |node: &NodeId| cx.reported_faults(*node, range.first).contains(Fault::Damaged);
+        let wait_nanos = match topology.replicas(partition).iter().any(is_damaged) {
+            true => HINT_AMNESIA_NANOS_MAX,
+            false => HINT_AMNESIA_NANOS,
+        };
+        let has_waited = |since| cx.now.nanos_since(since) >= wait_nanos;
         (!holes.has_amnesia(range) || self.all_linked_since.is_some_and(has_waited))
             .then_some(Goal::GiveUp)
     }
@@ -199,9 +212,14 @@ impl Rebuild {
     /// Begins the attempt for the first range that is left, or ends the pass.
     fn begin_next<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         let pass = self.pass.as_mut().expect("a pass is under way");
+        while let Some(&(range, Goal::GiveUp)) = pass.left.front()
+            && !cx.store.damaged_blocks(range).iter().all(|it| pass.blocks.contains(it))
+        {
+            pass.left.pop_front();
+        }
         if let Some(&(range, goal)) = pass.left.front() {
             let terms = Terms {
-                recorded: self.losses.recorded().within(&range).collect(),
+                recorded: self.losses.recorded().within(range),
                 is_accepted: self.accepted.covers(&range),
                 rechecks: pass.is_repeated,
                 failed: std::mem::take(&mut pass.failed),
@@ -210,7 +228,9 @@ impl Rebuild {
             return;
         }
         let Pass { losses, is_repeated, .. } = self.pass.take().expect("a pass is under way");
-        losses.into_iter().filter(|_| is_repeated).for_each(|loss| self.losses.report(loss));
+        // The read error of a sole replica may be transient, so the next pass reads its block again first.
+        let is_certain = |it: &Loss| is_repeated || it.cause != LossCause::DamagedSoleReplica;
+        losses.into_iter().filter(is_certain).for_each(|loss| self.losses.report(loss));
         self.next_pass = cx.now.after_nanos(self.pause_nanos);
         self.check(cx);
     }

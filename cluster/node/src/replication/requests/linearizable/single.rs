@@ -12,7 +12,7 @@ use annulus_cluster::linearizable::once::KEPT_MS;
 use annulus_cluster::linearizable::{Expect, Head, Memory, value};
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
-use annulus_engine::model::{Instant, NamespaceId, RecordRef, Timestamp, Token, Value};
+use annulus_engine::model::{Instant, NamespaceId, RecordRef, Timestamp, Token, TokenRange, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Probe;
 use annulus_net::wire::fields::{Condition, OperationFlags};
@@ -85,7 +85,7 @@ impl SingleNode {
         let votes = &mut self.voting[partition.0 as usize];
         *votes =
             *votes || (cx.network.topology.is_replica(partition) && cx.store.is_founded(partition));
-        *votes
+        *votes && !cx.schema.may_revert(TokenRange { first: token, last: token })
     }
 
     fn may_remember(&self, namespace: NamespaceId, now_ms: u64) -> bool {

@@ -38,6 +38,7 @@ use crate::context::done::Done;
 use crate::context::{Context, TaskOwner};
 use crate::health::{Fault, is_replaced};
 use crate::metadata::namespaces::losses::{LOSSES_LEVEL, Loss, LossCause};
+use crate::replication::anti_entropy::losses::Recorded;
 use crate::replication::anti_entropy::streaming::page::check_page;
 use crate::replication::anti_entropy::streaming::session::{
     LatePageAction, Session, StreamPosition,
@@ -60,7 +61,7 @@ pub(super) enum Goal {
 #[derive(Debug)]
 pub(super) struct Terms {
     /// The parts whose loss is in the schema.
-    pub(super) recorded: Ranges,
+    pub(super) recorded: Recorded,
     /// Whether an operator has accepted a loss since this hole was found.
     pub(super) is_accepted: bool,
     /// Whether to read the damaged blocks again first.
@@ -140,6 +141,8 @@ pub(super) struct Attempt {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Situation {
     holders: Vec<NodeId>,
+    /// A node to which the partition is moving may not have its writes yet, so it does not count.
+    is_sole_replica: bool,
     members: Vec<NodeId>,
     incarnation: u32,
     blocks: Vec<(TableId, u64)>,
@@ -197,6 +200,7 @@ impl Attempt {
     /// Returns the members that did not reply in time.
     pub(super) fn end<D: Disk, R: Runtime>(self, cx: &Context<D, R>) -> BTreeSet<NodeId> {
         cx.late.end_watch();
+        self.evidence.borrow_mut().is_abandoned = true;
         self.terms.failed
     }
 
@@ -215,8 +219,10 @@ impl Attempt {
     }
 
     fn situation<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> Situation {
+        let topology = &cx.network.topology;
         Situation {
-            holders: cx.network.topology.holders(self.partition),
+            holders: topology.holders(self.partition),
+            is_sole_replica: topology.replicas(self.partition) == [topology.own()],
             members: other_members(cx).collect(),
             incarnation: cx.store.incarnation(self.partition),
             blocks: cx.store.damaged_blocks(self.range),
@@ -250,11 +256,13 @@ impl Attempt {
         let (topology, mut accounted) = (&cx.network.topology, SeenSet::new());
         Holes(&cx.store).void_span(self.partition).inspect(|span| span.add_to(&mut accounted));
         let needed = cx.store.seen(self.partition);
-        self.evidence.replace(Evidence { needed, holes, accounted, has_scanned: false });
+        self.evidence.replace(Evidence { needed, holes, accounted, ..Evidence::default() });
         self.newest = newest;
         // The lost record of a linearizable key was also a promise.
         cx.late.raise(self.partition, newest);
-        if self.situation.holders == [topology.own()] && self.terms.recorded.covers(&self.range) {
+        if self.situation.is_sole_replica
+            && self.terms.recorded.covers(LossCause::DamagedSoleReplica, self.range)
+        {
             if !self.terms.is_accepted {
                 return Some(Outcome::Blocked);
             }
@@ -264,7 +272,7 @@ impl Attempt {
                 return None;
             }
         } else if topology.is_alone() {
-            self.note_loss(cx, self.range, BTreeSet::new());
+            self.note_loss(cx, LossCause::DamagedSoleReplica, self.range, BTreeSet::new());
             return Some(self.unrecorded(cx));
         }
         // After the loss of a part of the log, the own seen-set cannot show that one replica suffices.
@@ -404,9 +412,11 @@ impl Attempt {
                 self.position.1.as_ref().map(|(namespace, key)| (*namespace, key.as_slice()));
             (token, Some((namespace, key))) > (self.position.0, after)
         });
-        // The sender may have ended a hole of its own under a loss that this node does not know yet.
+        // The sender may have ended a hole of its own under a loss that this node does not know yet. It must also know
+        // this node's loss, or it could catch up from the rebuilt range and vote on keys that have reverted.
+        let known_epochs = cx.schema.reverting_loss().map_or(0, |it| it.epoch)..=cx.schema.epoch();
         let is_valid =
-            partition == self.partition && advances && prefix.schema_epoch <= cx.schema.epoch();
+            partition == self.partition && advances && known_epochs.contains(&prefix.schema_epoch);
         let Some((seen, _)) = check_page(cx, from, message).filter(|_| is_valid) else {
             return self.source_lost(cx, from.node);
         };
@@ -492,6 +502,7 @@ impl Attempt {
             topology: cx.merge_token(),
             own,
             holders: self.situation.holders.clone(),
+            is_sole_replica: self.situation.is_sole_replica,
             has_amnesia: has_amnesia(cx, self.partition),
             range: self.range,
             blocks: self.situation.blocks.clone(),
@@ -522,8 +533,8 @@ impl Attempt {
                 _ => Some(Outcome::Blocked),
             };
         }
-        for doubt in merged.unrecorded {
-            self.note_loss(cx, doubt.range, doubt.shared_with);
+        for (cause, doubt) in merged.unrecorded {
+            self.note_loss(cx, cause, doubt.range, doubt.shared_with);
         }
         if let Some(next) = merged.next {
             self.position = next;
@@ -563,16 +574,12 @@ impl Attempt {
     fn note_loss<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,
+        cause: LossCause,
         range: TokenRange,
         mut nodes: BTreeSet<NodeId>,
     ) {
-        let (own, holders) = (cx.network.topology.own(), &self.situation.holders);
-        nodes.insert(own);
-        let (cause, range) = match nodes.iter().filter(|it| holders.contains(it)).count() {
-            _ if *holders == [own] => (LossCause::DamagedSoleReplica, self.range),
-            0 | 1 => (LossCause::DamagedHints, range),
-            _ => (LossCause::DamagedReplicas, range),
-        };
+        nodes.insert(cx.network.topology.own());
+        let range = if cause == LossCause::DamagedSoleReplica { self.range } else { range };
         self.losses.push(Loss {
             cause,
             ranges: Ranges::of(range),

@@ -28,7 +28,9 @@ use annulus_engine::{Error, Result};
 use crate::context::Context;
 use crate::context::done::Next;
 use crate::context::late::LateRecords;
+use crate::metadata::namespaces::losses::LossCause;
 use crate::metadata::namespaces::{Mode, Schema};
+use crate::replication::anti_entropy::losses::Recorded;
 use crate::replication::anti_entropy::streaming::page::{RECORDS_AT_ONCE, retry_while_busy};
 use crate::replication::anti_entropy::streaming::session::{StreamPosition, first_token_after};
 use crate::timeouts::BUSY_PAUSE_NANOS;
@@ -63,6 +65,8 @@ pub(super) struct Evidence {
     pub(super) accounted: SeenSet,
     /// Whether that includes the own records of the whole partition.
     pub(super) has_scanned: bool,
+    /// Whether the attempt has ended, and its fence with it. A task that is still running then stores nothing more.
+    pub(super) is_abandoned: bool,
 }
 
 /// A valid page of another member.
@@ -85,7 +89,7 @@ pub(super) struct Merged {
     pub(super) next: Option<StreamPosition>,
     pub(super) stored_count: u64,
     /// Losses that the schema lacks. Nothing was stored.
-    pub(super) unrecorded: Vec<Doubt>,
+    pub(super) unrecorded: Vec<(LossCause, Doubt)>,
     /// The part must be read again on [`Path::Fenced`], because a linearizable key could not be stored.
     pub(super) needs_fence: bool,
     /// Whether a newer record of a readable linearizable key was left to catch-up.
@@ -101,6 +105,7 @@ pub(super) struct Merge<D: Disk, R: Runtime> {
     pub(super) topology: Rc<()>,
     pub(super) own: NodeId,
     pub(super) holders: Vec<NodeId>,
+    pub(super) is_sole_replica: bool,
     pub(super) has_amnesia: bool,
     /// The range of the attempt, and its damaged blocks.
     pub(super) range: TokenRange,
@@ -111,7 +116,7 @@ pub(super) struct Merge<D: Disk, R: Runtime> {
     pub(super) pages: Vec<SourcePage>,
     pub(super) path: Path,
     pub(super) evidence: Rc<RefCell<Evidence>>,
-    pub(super) recorded: Ranges,
+    pub(super) recorded: Recorded,
     /// Whether an earlier part has a loss that the schema lacks.
     pub(super) only_checks: bool,
 }
@@ -229,11 +234,10 @@ impl<D: Disk, R: Runtime> Merge<D, R> {
         // Without the fence, a delayed ACCEPT could complete a majority with the lost record.
         merged.needs_fence =
             !doubts.is_empty() && self.path == Path::Unfenced { has_linearizable_keys: true };
-        let is_loss = |it: &Doubt| !it.shared_with.is_empty() || self.holders == [self.own];
-        let (mut losses, unshared): (Vec<Doubt>, Vec<Doubt>) =
-            doubts.into_iter().partition(is_loss);
-        losses.retain(|it| !self.recorded.covers(&it.range));
-        merged.unrecorded = losses;
+        let is_loss = |it: &Doubt| !it.shared_with.is_empty() || self.is_sole_replica;
+        let (losses, unshared): (Vec<Doubt>, Vec<Doubt>) = doubts.into_iter().partition(is_loss);
+        merged.unrecorded = losses.into_iter().map(|it| (self.cause_of(&it), it)).collect();
+        merged.unrecorded.retain(|(cause, it)| !self.recorded.covers(*cause, it.range));
         if merged.needs_fence || !merged.unrecorded.is_empty() || self.only_checks {
             return Ok(merged);
         }
@@ -248,6 +252,15 @@ impl<D: Disk, R: Runtime> Merge<D, R> {
         drop(keys);
         drop(self.topology);
         Ok(merged)
+    }
+
+    fn cause_of(&self, loss: &Doubt) -> LossCause {
+        let is_involved = |it: &&NodeId| **it == self.own || loss.shared_with.contains(it);
+        match self.holders.iter().filter(is_involved).count() {
+            _ if self.is_sole_replica => LossCause::DamagedSoleReplica,
+            0 | 1 => LossCause::DamagedHints,
+            _ => LossCause::DamagedReplicas,
+        }
     }
 
     fn is_in_part(&self, record: &RecordRef<'_>) -> bool {
@@ -379,6 +392,9 @@ impl<D: Disk, R: Runtime> Merge<D, R> {
                 if at % RECORDS_AT_ONCE == RECORDS_AT_ONCE - 1 {
                     self.runtime.yield_now().await;
                 }
+                if self.evidence.borrow().is_abandoned {
+                    return Err(DAMAGE_CHANGED);
+                }
                 let stored =
                     match retry_while_busy(&self.runtime, async || self.store_key(copies).await)
                         .await?
@@ -482,7 +498,9 @@ impl<D: Disk, R: Runtime> Merge<D, R> {
         }
         let is_safe = match self.path {
             _ if !self.holders.contains(&self.own) => true,
-            Path::Fenced => self.late.is_unpromised(token),
+            Path::Fenced => {
+                !self.evidence.borrow().is_abandoned && self.late.keep_unpromised(token)
+            }
             // Every own write has a voucher, so the lost record was no newer.
             Path::Short | Path::Unfenced { .. } => !is_latest && shard.has_seen(token, record.dot),
         };

@@ -50,8 +50,7 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
     cx.late.fence(range, fence);
     let bytes_max = bytes_max.clamp(*PAGE_BYTES_RANGE.start(), *PAGE_BYTES_RANGE.end()) as usize;
     let after = after.map(|(namespace, key)| (namespace, key.to_vec()));
-    let (shard, schema, services) =
-        (cx.store.clone(), Rc::clone(&cx.schema), Rc::clone(&cx.services));
+    let (shard, services) = (cx.store.clone(), Rc::clone(&cx.services));
     let has_amnesia = super::merge::has_amnesia(cx, partition);
     cx.spawn_as(TaskOwner::Peer, "rebuild", async move {
         let read = async {
@@ -60,6 +59,8 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
             let incarnation = || shard.incarnation(shard.partition_of(first));
             let (mut seen, before) = (Vec::new(), incarnation());
             shard.with_seen(shard.partition_of(first), |own| own.encode(&mut seen));
+            // An older schema could lack the namespace of a write that is in the seen-set.
+            let schema = services.schema();
             let (mut page, mut last_namespace, mut scanned_bytes) =
                 (RecordPage::new(), NamespaceId(0), 0);
             let after = after.as_ref().map(|(namespace, key)| (*namespace, key.as_slice()));

@@ -62,8 +62,8 @@ impl PageReplicas {
             && (level.is_some() || request.is_part_of_quorum());
         let withheld = cx.watched.serving.withheld.readable_in(namespace);
         let counts_own = !requires_complete || has_caught_up(&cx.store, withheld.as_deref(), first);
-        let may_revert = requires_complete
-            && namespace.mode == Mode::Linearizable
+        let may_revert = namespace.mode == Mode::Linearizable
+            && (requires_complete || request.flags & SINGLE_REPLICA == 0)
             && cx.schema.may_revert(request.range);
         if may_revert || (!counts_own && level.is_none()) {
             return None;

@@ -51,6 +51,12 @@ pub struct Summary {
     pub(super) damaged: Vec<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) losses: Vec<Loss>,
+    /// See [`Backup::loss_epochs`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) loss_epochs: BTreeMap<String, u64>,
+    /// Whether the blocks of its tables were checked. Earlier releases stored damage without noticing it.
+    #[serde(default)]
+    pub(super) is_checked: bool,
     /// When this process first read it.
     #[serde(skip, default = "monotonic_now")]
     pub(super) seen: Instant,
@@ -85,6 +91,9 @@ impl Summary {
             incomplete: backup.incomplete_namespaces(),
             damaged: backup.damaged_namespaces.clone(),
             losses: backup.losses.clone(),
+            loss_epochs: backup.loss_epochs.clone(),
+            is_checked: (backup.files().filter(|it| it.is_table()))
+                .all(|it| it.bad_ranges.is_some() || it.has_holes),
             seen: monotonic_now(),
         }
     }

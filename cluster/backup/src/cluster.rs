@@ -13,6 +13,7 @@ use annulus_node::commands::{
     NodeState,
 };
 use annulus_node::health::{Fault, Outage};
+use annulus_node::internal::LossReport;
 use annulus_node::metadata::upgrade::LEVELS;
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +21,7 @@ use super::coverage::MissingShards;
 use super::interval::Position;
 use super::{BackupError, Connector, Result, backup_error, parse_reply};
 
-const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// A program that is too old for a cluster renews the series of this name, followed by its highest format version.
 /// The node then warns in `annulus status`.
 pub const OUTDATED_PREFIX: &str = "outdated-";
@@ -41,6 +42,8 @@ pub(super) struct ClusterInfo {
     pub(super) rebuilding: MissingShards,
     /// The nodes with unreadable data.
     pub(super) damaged: BTreeSet<u32>,
+    /// The losses that the newest schema records.
+    pub(super) losses: Vec<LossReport>,
     /// The format version that the cluster has finalized.
     pub(super) level: u16,
     /// The last journals that the archive has stored, according to the nodes.
@@ -104,6 +107,7 @@ impl ClusterInfo {
         let rebuilding = rebuilding_shards(&status);
         let damaged = status.details.iter().filter(|(_, it)| it.faults.contains(Fault::Damaged));
         let damaged = damaged.map(|(id, _)| *id).collect();
+        let losses = status.membership().map(|it| it.losses.clone()).unwrap_or_default();
         let replied = status.details.values().filter(|it| it.created_us.is_some());
         let outages: Option<Vec<Outage>> = replied.map(|it| it.faults.outage()).collect();
         let outage = outages.and_then(|all| all.first().copied());
@@ -123,6 +127,7 @@ impl ClusterInfo {
             has_majority,
             rebuilding,
             damaged,
+            losses,
             archived,
             outage,
             wall_us,
@@ -177,7 +182,7 @@ fn choose_scheduler(nodes: &[NodeRow], backups: &BTreeMap<u32, BackupDetails>) -
     candidates.min_by_key(|row| (rank(row), row.id)).map(|row| row.id)
 }
 
-fn rebuilding_shards(status: &ClusterStatus) -> MissingShards {
+pub(super) fn rebuilding_shards(status: &ClusterStatus) -> MissingShards {
     let mut rebuilding = MissingShards::default();
     for (id, node) in &status.details {
         if !node.membership.as_ref().is_some_and(|it| it.is_rebuilding) {

@@ -10,7 +10,7 @@
 //! Invariant: pure. A backup's interval alone decides which namespaces it is complete for. An *incomplete* backup has
 //! a version that earlier releases refuse, so it is made only after the upgrade is finalized.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::history::StoredNamespace;
 use super::interval::{Gap, Interval, Position};
@@ -77,7 +77,7 @@ pub(super) struct DamageOnset {
 /// Finds the last intact backups before each new damage. No later backup replaces them: it may be an exact
 /// copy of what the damage has left. The arguments list namespaces for each backup, oldest first.
 pub(super) fn damage_onsets(incomplete: &[&[String]], damaged: &[&[String]]) -> Vec<DamageOnset> {
-    let flawed = Vec::from_iter(incomplete.iter().zip(damaged).map(|(&a, &b)| [a, b].concat()));
+    let flawed = flawed_namespaces(incomplete, damaged);
     let flawed = Vec::from_iter(flawed.iter().map(Vec::as_slice));
     let is_new = |&index: &usize| damaged[index].iter().any(|it| !damaged[index - 1].contains(it));
     let onsets = (1..damaged.len()).filter(is_new).flat_map(|first_damaged| {
@@ -85,6 +85,36 @@ pub(super) fn damage_onsets(incomplete: &[&[String]], damaged: &[&[String]]) -> 
         intact.map(move |intact| DamageOnset { intact, first_damaged })
     });
     onsets.collect()
+}
+
+/// The same before each loss that the cluster has recorded, whether or not a backup was damaged by it. `loss_epochs`
+/// contains, for each backup, the epoch of the latest loss in each namespace.
+pub(super) fn loss_onsets(
+    incomplete: &[&[String]],
+    damaged: &[&[String]],
+    loss_epochs: &[&BTreeMap<String, u64>],
+) -> Vec<DamageOnset> {
+    let flawed = flawed_namespaces(incomplete, damaged);
+    let mut onsets = Vec::new();
+    for first_damaged in 1..loss_epochs.len() {
+        // A namespace that was created since can share the range of a known loss.
+        let known = loss_epochs[first_damaged - 1].values().copied().max().unwrap_or(0);
+        let lost = loss_epochs[first_damaged].iter().filter(|(_, epoch)| **epoch > known);
+        let lost: Vec<String> = lost.map(|(name, _)| name.clone()).collect();
+        if lost.is_empty() {
+            continue;
+        }
+        let mut lists = Vec::from_iter(flawed[..first_damaged].iter().map(Vec::as_slice));
+        lists.push(lost.as_slice());
+        let intact = irreplaceable(&lists).into_iter();
+        onsets.extend(intact.map(|intact| DamageOnset { intact, first_damaged }));
+    }
+    onsets
+}
+
+/// For each backup, the namespaces for which it is not exact.
+fn flawed_namespaces(incomplete: &[&[String]], damaged: &[&[String]]) -> Vec<Vec<String>> {
+    incomplete.iter().zip(damaged).map(|(&a, &b)| [a, b].concat()).collect()
 }
 
 #[cfg(test)]

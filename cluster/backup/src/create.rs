@@ -23,7 +23,7 @@ use super::nodes::{REPLY_TIMEOUT, name_nodes, reach};
 use super::reuse::{Reuse, SCRUB_BYTES_MIN};
 use super::session::{Leases, release};
 use super::snapshots::{Format, RESTART_TIMEOUT, SnapshotPlan, make};
-use super::survey::{Replay, survey};
+use super::survey::survey;
 use super::target::Target;
 use super::{BackupError, Connector, Result, archive, loss, marker, retention};
 
@@ -181,7 +181,7 @@ async fn record_damage(
     cluster: &ClusterInfo,
     backup: &mut Backup,
 ) -> Result<()> {
-    let surveyed = survey(target, backup, Replay::BesideHoles);
+    let surveyed = survey(target, backup);
     let surveyed = connector.session.unless_stopped(surveyed).await?;
     surveyed.record_in(backup);
     for (node, finding) in &surveyed.findings {

@@ -4,7 +4,8 @@
 //! shard is unreadable or has *amnesia*, or if it has a hole there that no other page vouches for (`holes.rs`). Amnesia
 //! means that the shard replaces a lost drive and has not caught up. A namespace is exact if fewer than W nodes fail to
 //! count for each of its tokens. If absent nodes alone prevent that, it is *incomplete* (`completeness.rs`). Otherwise
-//! it is *damaged*.
+//! it is *damaged*. It is also damaged while the cluster has recorded a loss by damage in it that no operator has accepted, because
+//! the replicas look intact after their rebuild.
 //!
 //! Invariant: pure. Making a backup, verifying it and restoring it all use [`Backup::damaged_among`], and retention uses
 //! the result that the manifest records.
@@ -12,6 +13,7 @@
 use std::collections::BTreeSet;
 
 use annulus_engine::model::{NamespaceId, PartitionId, Token, TokenRange};
+use annulus_node::internal::{LossCause, LossReport};
 
 use super::coverage::MissingShards;
 use super::history::StoredNamespace;
@@ -72,6 +74,24 @@ impl Backup {
     /// The names of the backup's own namespaces that [`Backup::damaged_among`] returns.
     pub(super) fn damaged_names(&self, flaws: &Flaws) -> Vec<String> {
         self.damaged_among(&self.namespaces, flaws).iter().map(|it| it.name.clone()).collect()
+    }
+
+    /// Notes the losses that the cluster has recorded by the end of the snapshots. All shards must be listed.
+    pub(super) fn note_recorded_losses(&mut self, losses: &[LossReport]) {
+        for loss in losses {
+            for name in &loss.namespaces {
+                let epoch = self.loss_epochs.entry(name.clone()).or_default();
+                *epoch = loss.epoch.max(*epoch);
+                // The snapshots themselves show the hole of a sole replica, and a new drive that waits for an operator.
+                let is_hidden =
+                    matches!(loss.cause, LossCause::DamagedReplicas | LossCause::DamagedHints);
+                if is_hidden && !loss.is_accepted {
+                    self.damaged_namespaces.push(name.clone());
+                }
+            }
+        }
+        // Leaves out repeated, unknown and incomplete namespaces.
+        self.damaged_namespaces = self.damaged_names(&Flaws::default());
     }
 
     /// Adds one of this backup's shards to a set.

@@ -28,7 +28,7 @@ use super::reader::{STRIPES, Sources, groups_of};
 use super::share::Share;
 use super::sorter::Run;
 use super::spool::write_error;
-use super::survey::{Replay, survey};
+use super::survey::survey;
 use super::table_check::{TableCheck, owner_of, table_identity};
 use super::target::Target;
 use super::verify::{Verified, verify};
@@ -118,7 +118,7 @@ impl OfflineTarget {
                     backup.amnesia.insert(node, shard, identity.shard_count as usize);
                 }
             }
-            survey(&self.target, &backup, Replay::BesideHoles).await?.record_in(&mut backup);
+            survey(&self.target, &backup).await?.record_in(&mut backup);
             let earlier = Catalog::default().read(&self.target).await?.backups;
             backup.losses = loss::find(&self.target, &backup, &Vec::from_iter(&earlier)).await?;
             backup.store(&self.target, BACKUPS).await

@@ -86,6 +86,9 @@ pub struct Backup {
     /// The complete namespaces that are not exact (`exactness.rs`). Earlier releases ignore them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub damaged_namespaces: Vec<String>,
+    /// For each namespace with a recorded loss, the schema epoch of its latest one. Earlier releases ignore them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) loss_epochs: BTreeMap<String, u64>,
 }
 
 /// Keys that an earlier backup contains, and the cluster has lost (`loss.rs`).
@@ -183,6 +186,7 @@ impl Backup {
             amnesia: MissingShards::default(),
             damaged_nodes: BTreeSet::new(),
             damaged_namespaces: Vec::new(),
+            loss_epochs: BTreeMap::new(),
         }
     }
 
@@ -248,7 +252,8 @@ impl Backup {
         (!self.damaged_namespaces.is_empty()).then(|| {
             BackupError::Failed(format!(
                 "the backup {} may lack writes to `{}`, because the nodes that had them have damaged data or lost a \
-                 drive. Retention keeps the last intact backup and the later archive until you delete the intact backup",
+                 drive. Retention keeps the last intact backup and the later archive until you delete the intact backup. \
+                 If `annulus status` reports a loss, new backups are not exact until you accept it",
                 self.name,
                 self.damaged_namespaces.join("`, `")
             ))

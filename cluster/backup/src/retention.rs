@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::{CACHE, Catalog, Listing, Summary};
 use super::cluster::{micros, short_id};
-use super::completeness::{DamageOnset, damage_onsets, irreplaceable};
+use super::completeness::{DamageOnset, damage_onsets, irreplaceable, loss_onsets};
 use super::damage::{Damage, HELD};
 use super::expiry::expired;
 use super::manifest::{self, ARCHIVE, BACKUPS, Backup, Entry, PARTIAL, load_intact};
@@ -155,9 +155,16 @@ pub(super) fn choose_expired(
         }
     }
     let damaged = Vec::from_iter(own.iter().map(|it| &it.damaged[..]));
-    for DamageOnset { intact, first_damaged } in damage_onsets(&incomplete, &damaged) {
+    let loss_epochs = Vec::from_iter(own.iter().map(|it| &it.loss_epochs));
+    let mut onsets = damage_onsets(&incomplete, &damaged);
+    onsets.extend(loss_onsets(&incomplete, &damaged, &loss_epochs));
+    for DamageOnset { intact, first_damaged } in onsets {
         // Without it, the next run would not know why the intact backup is kept.
         expired[first_damaged] = false;
+        // The damage may be older than a backup that was not checked.
+        if !own[intact].is_checked {
+            expired[..intact].fill(false);
+        }
         if std::mem::take(&mut expired[intact]) {
             let name = &own[intact].entry.name;
             let reason = format!("nodes had damaged data or lost drives after the backup {name}");
@@ -401,6 +408,24 @@ mod tests {
             });
             assert_eq!(sweeps, expected_sweeps);
         }
+    }
+
+    #[test]
+    fn damage_after_an_unchecked_backup_keeps_the_earlier_ones_too() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = open_target(dir.path(), false);
+        let mut backups = run(async {
+            for second in 1..=3 {
+                store(&target, BACKUPS, "a", second, &["tables/a/n1-s0-0/1.sst"]).await;
+            }
+            Catalog::default().read(&target).await.unwrap().backups
+        });
+        let choose = |all: &[Summary]| choose_expired(&Vec::from_iter(all), Some(Duration::ZERO)).0;
+        assert_eq!(choose(&backups), [true, true, false]);
+        backups[2].damaged = vec!["orders".to_owned()];
+        assert_eq!(choose(&backups), [false, false, false]);
+        backups[1].is_checked = true;
+        assert_eq!(choose(&backups), [true, false, false]);
     }
 
     #[test]

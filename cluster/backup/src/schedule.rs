@@ -151,6 +151,7 @@ impl Plan {
         (1..DAMAGED_MAX).contains(&damaged.count())
             && cluster.damaged.is_empty()
             && cluster.rebuilding.is_empty()
+            && cluster.losses.iter().all(|it| it.is_accepted || it.namespaces.is_empty())
     }
 
     /// Adds the latest writes to the archive, if there shall be one and it is this process's turn.

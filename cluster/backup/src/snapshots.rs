@@ -20,13 +20,13 @@ mod legacy;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use annulus_node::commands::{JournalStep, PAUSE_MS_MAX};
+use annulus_node::commands::{Command, JournalStep, PAUSE_MS_MAX};
 use annulus_node::health::Fault::{Damaged, DiskFailed, DiskFull, DiskStalled};
 use annulus_node::metadata::namespaces::Mode;
 use futures_util::future::try_join_all;
 use serde_json::Value;
 
-use super::cluster::{ClusterInfo, monotonic_now};
+use super::cluster::{ClusterInfo, STATUS_TIMEOUT, monotonic_now, rebuilding_shards};
 use super::completeness::Required;
 use super::copy::{Copying, NodeFiles, copy};
 use super::coverage::MissingShards;
@@ -140,6 +140,8 @@ async fn attempt(
     // A drive may have been replaced since the backup began.
     let status = ClusterInfo::fetch(connector).await;
     let cluster = status.as_ref().unwrap_or(cluster);
+    let rebuilding =
+        rebuilding(cluster, &reached.nodes).await.map_err(SnapshotError::Interrupted)?;
     let series = format!("{name}-{:x}", random_number().map_err(SnapshotError::Final)?);
     connector.session.lease(&series);
     let mut backup = Backup::new(name.to_owned());
@@ -158,13 +160,18 @@ async fn attempt(
             .map_err(SnapshotError::Interrupted)?
     };
     let sources = Vec::from_iter(reached.nodes.iter().zip(files));
-    backup.amnesia = amnesia(cluster, &sources);
+    backup.amnesia = amnesia(cluster, rebuilding, &sources);
     check_majorities(&backup).map_err(SnapshotError::Final)?;
+    // A replica gives up its hole only after the loss is recorded, so a snapshot has the hole or this status has the loss.
+    let later = ClusterInfo::fetch(connector).await.map_err(SnapshotError::Interrupted)?;
     let dir = format!("logs/{name}");
     let lost = copy(copying, known, (&series, &dir), sources, &mut backup).await;
     match lost.map_err(SnapshotError::Final)?.pop_first() {
         Some((_, error)) => Err(SnapshotError::Interrupted(error)),
-        None => Ok(backup),
+        None => {
+            backup.note_recorded_losses(&later.losses);
+            Ok(backup)
+        }
     }
 }
 
@@ -263,9 +270,22 @@ fn check(required: Required, interval: &Interval) -> Result<()> {
     )))
 }
 
+/// The shards that are being rebuilt. A node that is missing from the cluster's status reports on itself.
+async fn rebuilding(cluster: &ClusterInfo, nodes: &[Node]) -> Result<MissingShards> {
+    let mut all = vec![cluster.rebuilding.clone()];
+    for node in nodes.iter().filter(|it| !cluster.directories.created_us.contains_key(&it.id)) {
+        all.push(rebuilding_shards(&node.call(&Command::Status, STATUS_TIMEOUT).await?));
+    }
+    Ok(MissingShards::union(&all))
+}
+
 /// The shards that may replace a lost drive, and lack its writes. `cluster` precedes their snapshots.
-fn amnesia(cluster: &ClusterInfo, sources: &[(&Node, NodeFiles)]) -> MissingShards {
-    let mut amnesia = cluster.rebuilding.clone();
+fn amnesia(
+    cluster: &ClusterInfo,
+    rebuilding: MissingShards,
+    sources: &[(&Node, NodeFiles)],
+) -> MissingShards {
+    let mut amnesia = rebuilding;
     for (node, files) in sources {
         let oldest = files.created_us().min().unwrap_or(0);
         // Whether a new drive is still being rebuilt is known only from a status that is younger than the drive.

@@ -1,7 +1,7 @@
 //! Finds the holes of a stored backup without restoring it, for a new backup and for `backup verify`.
 //!
 //! Each shard's manifest states which records the node had lost, and which blocks it still needs. Only the needed blocks
-//! among a table's bad ranges are read, with the cursor of a restore. The seen-sets are read only if there are holes.
+//! among a table's bad ranges are read, with the cursor of a restore. The logs are replayed too.
 //!
 //! Invariant: a restore finds the same holes, as long as the stored files match their checksums.
 
@@ -34,13 +34,6 @@ const SHARDS_MAX: usize = 4;
 /// Bytes of one read of a table, and of the cache for the ends of reads.
 const READ_SIZE: usize = 1 << 20;
 
-/// When the logs and seen-sets of all shards are read.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Replay {
-    BesideHoles,
-    Always,
-}
-
 /// The result of [`survey`].
 #[derive(Default)]
 pub(super) struct Survey {
@@ -55,7 +48,7 @@ pub(super) struct Survey {
 type ShardHoles = Vec<(Option<Arc<str>>, Hole)>;
 
 /// Examines a backup. A table whose bad ranges are unknown is read completely.
-pub(super) async fn survey(target: &Target, backup: &Backup, replay: Replay) -> Result<Survey> {
+pub(super) async fn survey(target: &Target, backup: &Backup) -> Result<Survey> {
     let reader = &RangeReader::new(target.clone(), READ_SIZE);
     let is_missing = |it: &&StoredShard| {
         backup.interval.iter().any(|interval| interval.missing_shards.contains(it.node, it.shard))
@@ -75,10 +68,8 @@ pub(super) async fn survey(target: &Target, backup: &Backup, replay: Replay) -> 
         }
         readable.push((shard, Vec::from_iter(holes.into_iter().map(|(_, hole)| hole))));
     }
-    if replay == Replay::Always || readable.iter().any(|(_, holes)| !holes.is_empty()) {
-        // The engine spawns the tasks of a shard.
-        LocalSet::new().run_until(survey.add_pages(target, backup, readable, reader)).await?;
-    }
+    // The engine spawns the tasks of a shard.
+    LocalSet::new().run_until(survey.add_pages(target, backup, readable, reader)).await?;
     Ok(survey)
 }
 

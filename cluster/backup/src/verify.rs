@@ -12,7 +12,7 @@ use super::chain::Chain;
 use super::manifest::{Backup, StoredFile, StoredShard, load_file};
 use super::plan::{RestoreOptions, plan_found};
 use super::selection::Point;
-use super::survey::{Replay, Survey, survey};
+use super::survey::{Survey, survey};
 use super::table_check::{owner_of, read_back, table_identity};
 use super::target::Target;
 use super::{BackupError, Result};
@@ -76,7 +76,7 @@ pub async fn verify(target: &Target, backup: &Backup, bar: &ProgressBar) -> Resu
             file.bad_ranges = checked.ok().flatten();
         }
     }
-    let Survey { mut flaws, findings, .. } = match survey(target, &found, Replay::Always).await {
+    let Survey { mut flaws, findings, .. } = match survey(target, &found).await {
         // A target that cannot be read has failed the checks above too.
         Err(_) if !wrong.is_empty() => Survey::default(),
         survey => survey?,

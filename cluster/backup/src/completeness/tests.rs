@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use annulus_node::internal::LossReport;
+
 use super::*;
 use crate::archive::link;
 use crate::catalog::Catalog;
@@ -60,6 +62,67 @@ fn retention_keeps_a_complete_backup_until_there_is_another() {
         assert_eq!(kept_after(2, &[1, 2]).await, [1, 2]);
         assert_eq!(kept_after(3, &[1, 2]).await, [1, 3]);
         assert_eq!(kept_after(4, &[1, 2, 3]).await, [4]);
+    });
+}
+
+fn loss_in(namespace: &str, epoch: u64, is_accepted: bool) -> LossReport {
+    let report = serde_json::json!({ "cause": "damaged_replicas", "nodes": [1, 2],
+        "namespaces": [namespace], "found_at_ms": 1, "epoch": epoch, "is_accepted": is_accepted });
+    serde_json::from_value(report).unwrap()
+}
+
+#[test]
+fn recorded_loss_damages_a_backup_until_it_is_accepted() {
+    let damaged = |nodes: &[u32], losses: &[LossReport]| {
+        let mut backup = document(1, backup_of(nodes));
+        backup.note_recorded_losses(losses);
+        backup.damaged_namespaces
+    };
+    let pending = [loss_in("cache", 7, false), loss_in("cache", 8, false)];
+    assert_eq!(damaged(&[1, 2, 3], &pending), ["cache"]);
+    assert!(damaged(&[1, 2], &pending).is_empty(), "`cache` is incomplete instead");
+    assert!(damaged(&[1, 2, 3], &[loss_in("cache", 7, true)]).is_empty());
+}
+
+#[test]
+fn retention_keeps_the_last_exact_backup_before_each_recorded_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let target = open_target(dir.path(), false);
+    let kept_after = async |sequence: u64, losses: Vec<LossReport>| {
+        let mut newest = document(sequence, backup_of(&[1, 2, 3]));
+        newest.note_recorded_losses(&losses);
+        newest.store(&target, BACKUPS).await.unwrap();
+        let listing = Catalog::default().read(&target).await.unwrap();
+        retention::apply(&target, &listing, &newest, Some(Duration::ZERO)).await.unwrap();
+        let listing = Catalog::default().read(&target).await.unwrap();
+        listing.store_cache(&target).await.unwrap();
+        Vec::from_iter(listing.backups.iter().map(|it| it.sequence))
+    };
+    let delete = async |sequence: u64| {
+        let name = format!("2026-01-01T00-00-{sequence:02}Z");
+        let entry = manifest::find_entry(&target, &name).await.unwrap();
+        target.delete(&entry.path).await.unwrap();
+    };
+    let first = || loss_in("orders", 7, true);
+    let both = |epoch: u64, is_accepted: bool| vec![first(), loss_in("orders", epoch, is_accepted)];
+    run(async {
+        assert_eq!(kept_after(1, Vec::new()).await, [1]);
+        // The loss was found and accepted between two backups.
+        assert_eq!(kept_after(2, vec![first()]).await, [1, 2]);
+        assert_eq!(kept_after(3, vec![first()]).await, [1, 2, 3]);
+        delete(2).await;
+        assert_eq!(kept_after(4, vec![first()]).await, [1, 3, 4]);
+        delete(1).await;
+        // A new namespace in the range of the known loss has lost nothing.
+        assert_eq!(kept_after(5, vec![first(), loss_in("cache", 7, true)]).await, [5]);
+
+        // A second loss grows before it is accepted.
+        assert_eq!(kept_after(6, both(8, false)).await, [5, 6]);
+        assert_eq!(kept_after(7, both(9, false)).await, [5, 6, 7]);
+        assert_eq!(kept_after(8, both(9, true)).await, [5, 6, 7, 8]);
+        assert_eq!(kept_after(9, both(9, true)).await, [5, 6, 7, 9]);
+        delete(5).await;
+        assert_eq!(kept_after(10, both(9, true)).await, [10]);
     });
 }
 

@@ -9,11 +9,10 @@ use annulus_tests::cluster::{
     ClusterOptions, DriveEvent, DriveStats, FeedOptions, LWW, REGISTERS, SimCluster,
 };
 use annulus_tests::cluster_scenario::ClusterScenario;
-use annulus_tests::history::Event;
 use annulus_tests::scenarios::run_feature_seeds;
 
 use crate::planted_bugs::{Variant, assert_caught};
-use crate::regressions::{KEYS, SECOND, check, events, options, put, start, wait, write};
+use crate::regressions::{KEYS, SECOND, check, options, put, read_keys, start, wait, write};
 
 #[test]
 #[ignore = "slow"]
@@ -70,18 +69,11 @@ fn restart_with(cluster: &mut SimCluster, nodes: &[u32], event: DriveEvent) {
 
 /// Reads all keys through a node. Returns how many reads have succeeded, and how many of them have found a value.
 fn read_all(cluster: &mut SimCluster, node: u32) -> (u32, u32) {
-    let before = events(cluster, LWW).len();
-    let get = |key| PlannedCall { key, verb: Verb::Get, flags: OperationFlags::SLOPPY, ..put(LWW) };
-    // The simulated mesh between shards refuses a message now and then.
-    for _ in 0..2 {
-        let read = &events(cluster, LWW)[before..];
-        let is_unread = |key: &u32| !read.iter().any(|it| it.key == *key && it.reading().is_some());
-        let calls = (0..KEYS).filter(is_unread).map(get).collect();
-        cluster.begin_calls(node, calls);
-        wait(cluster, "the reads end", SimCluster::are_clients_idle);
-    }
-    let readings = events(cluster, LWW)[before..].iter().filter_map(Event::reading);
-    readings.fold((0, 0), |(all, found), it| (all + 1, found + u32::from(!it.values.is_empty())))
+    let readings =
+        read_keys(cluster, node, PlannedCall { flags: OperationFlags::SLOPPY, ..put(LWW) });
+    readings
+        .iter()
+        .fold((0, 0), |(all, found), it| (all + 1, found + u32::from(!it.values.is_empty())))
 }
 
 #[test]

@@ -12,7 +12,9 @@ use annulus_tests::cluster::{
 };
 use annulus_tests::resp::Reply;
 
-use crate::regressions::{KEYS, SECOND, check, events, options, put, start, wait, write};
+use crate::regressions::{
+    KEYS, SECOND, check, events, options, put, read_keys, start, wait, write,
+};
 
 const MS: u64 = SECOND / 1000;
 
@@ -64,11 +66,7 @@ fn destroy_tables(cluster: &mut SimCluster, node: u32) {
 
 /// Reads every key through node 2.
 fn failed_gets(cluster: &mut SimCluster, namespace: NamespaceId) -> usize {
-    let before = events(cluster, namespace).len();
-    let get = |key| PlannedCall { key, verb: Verb::Get, ..put(namespace) };
-    cluster.begin_calls(2, (0..KEYS).map(get).collect());
-    wait(cluster, "the reads end", SimCluster::are_clients_idle);
-    events(cluster, namespace)[before..].iter().filter(|it| it.reading().is_none()).count()
+    KEYS as usize - read_keys(cluster, 2, put(namespace)).len()
 }
 
 fn pending_losses(cluster: &SimCluster) -> usize {

@@ -14,7 +14,7 @@ use annulus_node::FeedRule;
 use annulus_tests::calls::{CallMix, PlannedCall, Target, Verb};
 use annulus_tests::cluster::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS, SimCluster};
 use annulus_tests::cluster_scenario::ClusterScenario;
-use annulus_tests::history::{Answer, Event};
+use annulus_tests::history::{Answer, Event, Reading};
 
 const MS: u64 = 1_000_000;
 pub(crate) const SECOND: u64 = 1_000 * MS;
@@ -71,6 +71,22 @@ pub(crate) fn put(namespace: NamespaceId) -> PlannedCall {
         with_context: false,
         deadline_ms: 1_000,
     }
+}
+
+/// Gets every key through a node, with the options of `like`. Returns the results of the gets that succeed.
+pub(crate) fn read_keys(cluster: &mut SimCluster, node: u32, like: PlannedCall) -> Vec<Reading> {
+    let before = events(cluster, like.namespace).len();
+    // The simulated mesh between shards refuses a message now and then.
+    for _ in 0..2 {
+        let read = &events(cluster, like.namespace)[before..];
+        let is_unread = |key: &u32| !read.iter().any(|it| it.key == *key && it.reading().is_some());
+        let gets =
+            (0..KEYS).filter(is_unread).map(|key| PlannedCall { key, verb: Verb::Get, ..like });
+        let gets = gets.collect();
+        cluster.begin_calls(node, gets);
+        wait(cluster, "the reads end", SimCluster::are_clients_idle);
+    }
+    events(cluster, like.namespace)[before..].iter().filter_map(Event::reading).cloned().collect()
 }
 
 pub(crate) fn events(cluster: &SimCluster, namespace: NamespaceId) -> &[Event] {

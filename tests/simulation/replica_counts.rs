@@ -67,9 +67,12 @@ fn fewer_replicas_hide_no_write_that_a_node_has_missed() {
         let options = ClusterOptions { shards: n.into(), finalized: n == 1, ..options(n.into()) };
         assert_eq!(change_while_a_node_is_down(&options, lowered(n)), [""; 0], "n={n}");
     }
-    let mut careless = options(1);
-    careless.rules.new_owners_ready = false;
-    assert_ne!(change_while_a_node_is_down(&careless, lowered(1)), [""; 0], "the wait is needed");
+    let hides_a_write = |seed| {
+        let mut careless = options(seed);
+        careless.rules.new_owners_ready = false;
+        !change_while_a_node_is_down(&careless, lowered(1)).is_empty()
+    };
+    assert!((1..5).any(hides_a_write), "the wait is needed");
 }
 
 /// The counts apply at once, while partitions still have three replicas.

@@ -205,11 +205,8 @@ fn shard_whose_files_have_vanished_is_not_reopened_empty() {
     world.put(&shard, "key", b"value");
     world.disk.inject(Rule::nth(Op::Write, 1, Fault::Eio).on(".log"));
     assert!(!put(&world, &shard, &mut Expected::default(), "other", b"lost"));
-    let dir = &shard.state.dir;
-    for dir in [dir.join("log"), dir.join("table"), dir.clone()] {
-        for name in world.run(world.disk.list(&dir)).unwrap() {
-            world.run(world.disk.remove(&dir.join(name))).unwrap();
-        }
+    for (path, _) in world.disk.files() {
+        assert!(world.disk.remove_file(&path));
     }
     assert!(world.run(shard.reopen()).is_err_and(|error| error.is_not_found()));
     assert_eq!(world.get(&shard, "key"), Some(b"value".to_vec()));

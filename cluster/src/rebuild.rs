@@ -148,8 +148,8 @@ impl<'a> Copies<'a> {
         Ok(merged)
     }
 
-    /// The members that may have acknowledged a write which may have replaced one of the `kept` siblings. A stripped state
-    /// from a hole does not show whether it lacks a sibling because that was replaced, or because it arrived later.
+    /// The members that may have acknowledged a write which may have replaced one of the `kept` siblings. A state that an
+    /// earlier release has stored in a hole does not show whether it lacks a sibling because that was replaced, or because it arrived later.
     #[must_use]
     pub fn unsure_of_siblings(&self, kept: &KeyState<'_>) -> BTreeSet<NodeId> {
         let mut members = BTreeSet::new();

@@ -20,6 +20,8 @@ struct History {
     replaces: [u8; WRITES],
     /// Whether each write has its own coordinator.
     has_many_origins: bool,
+    /// Whether states were stored by a release that stripped every entry which the seen-set implied.
+    is_fully_stripped: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,6 +38,7 @@ struct Member {
 enum Flaw {
     None,
     FillsInHoles,
+    StripsFully,
     TrustsStrippedStates,
     HidesHoles,
     DropsNothing,
@@ -55,13 +58,23 @@ impl History {
         for (deletes, has_many_origins) in
             [0, 2, 4].into_iter().flat_map(|it| [(it, false), (it, true)])
         {
-            let chain =
-                History { has_siblings: false, deletes, replaces: [0, 1, 3], has_many_origins };
+            let chain = History {
+                has_siblings: false,
+                deletes,
+                replaces: [0, 1, 3],
+                has_many_origins,
+                is_fully_stripped: false,
+            };
             all.push(chain);
             // A context that covers a write also covers what that write replaced.
             for replaces in [[0, 0, 0], [0, 1, 0], [0, 0, 1], [0, 0, 3], [0, 1, 3]] {
                 if has_many_origins || replaces == chain.replaces {
-                    all.push(History { has_siblings: true, replaces, ..chain });
+                    all.extend([false, true].map(|is_fully_stripped| History {
+                        has_siblings: true,
+                        replaces,
+                        is_fully_stripped,
+                        ..chain
+                    }));
                 }
             }
         }
@@ -115,9 +128,15 @@ impl History {
             let sibling =
                 Sibling { dot, timestamp, is_delete, is_blind: false, expiry_ms: 0, value };
             let vector = bits(self.replaces[write]).map(|it| self.version(it).1).collect();
+            let (earlier, base) =
+                (state.clone(), self.seen(member.readable & ((1 << write) - 1)).base());
+            state.fill(&base);
             state.write(sibling, &Context { vector, timestamp }).unwrap();
+            state.strip_after(&earlier, &base);
         }
-        state.strip(&self.seen(member.readable).base());
+        if self.is_fully_stripped || flaw == Flaw::StripsFully {
+            state.strip(&self.seen(member.readable).base());
+        }
         if member.hole < Some(timestamp.0) || (flaw == Flaw::FillsInHoles && !is_own) {
             state.fill(&self.seen(member.seen).base());
         }
@@ -198,6 +217,9 @@ impl History {
         if self.values(anywhere) & intact & !values != 0 {
             return Err("drops a value that has an intact copy");
         }
+        if values & replaced(readable) != 0 && !self.is_fully_stripped {
+            return Err("revives a value whose replacement has an intact copy");
+        }
         if is_loss {
             let is_single_fault = members[1..].iter().all(|it| it.hole.is_none());
             return if is_single_fault { Err("records a loss after one fault") } else { Ok(()) };
@@ -264,6 +286,7 @@ fn rebuild_model_fails_without_each_rule() {
         assert!(explore(has_siblings, Flaw::DropsNothing).is_err());
     }
     assert!(explore(true, Flaw::FillsInHoles).is_err());
+    assert!(explore(true, Flaw::StripsFully).is_err());
     assert!(explore(true, Flaw::TrustsStrippedStates).is_err());
 }
 

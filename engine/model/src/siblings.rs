@@ -301,6 +301,18 @@ impl<'a> KeyState<'a> {
         self.seen.retain(|seen| !base.implies(seen.entry()));
     }
 
+    /// The same for a state that replaces the stored state `earlier`, but keeps the entries of the origins that the key
+    /// has had. The state then shows what it has replaced even if damage makes the seen-set unusable.
+    #[doc(hidden)]
+    pub fn strip_after(&mut self, earlier: &KeyState<'_>, base: &VersionVector) {
+        let has_had = |origin: OriginId| {
+            let mut dots = earlier.siblings.iter().map(|it| it.dot);
+            earlier.sequence_of(origin) > 0
+                || dots.any(|it| it.origin == origin || it.block_entry().origin == origin)
+        };
+        self.seen.retain(|seen| !base.implies(seen.entry()) || has_had(seen.origin));
+    }
+
     /// Shortens the vector to `entries_max`, oldest entry first, as far as possible without
     /// dropping a value: it never removes an entry whose origin has a sibling here, and first
     /// removes those that `base`, the partition's seen-set, implies.

@@ -285,7 +285,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         current: Option<&Record>,
     ) -> Record {
         state.prune(limits::VECTOR_ENTRIES_MAX, base);
-        state.strip(base);
+        let earlier = current.and_then(|it| KeyState::of_borrowed(it).ok());
+        state.strip_after(&earlier.unwrap_or_default(), base);
         let mut record = state.to_record(like);
         if let Some(current) = current {
             let newest = record.as_ref().version().max(current.as_ref().version());

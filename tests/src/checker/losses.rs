@@ -28,8 +28,6 @@ pub(crate) struct Copies {
     pub(crate) replicas: u8,
     /// The same, plus the replicas that serve no read until they have fetched the write again.
     pub(crate) readable: u8,
-    /// On nodes without damage in the key's range.
-    pub(crate) undamaged: u8,
 }
 
 /// The copies of a write over time.
@@ -49,7 +47,6 @@ impl Survival {
             total: one.total.min(other.total),
             replicas: one.replicas.min(other.replicas),
             readable: one.readable.min(other.readable),
-            undamaged: one.undamaged.min(other.undamaged),
         };
         periods.map(|(_, copies)| *copies).reduce(fewer).unwrap_or_default()
     }
@@ -318,8 +315,6 @@ impl Losses {
             total: left(acks, durable, disks).max(surveyed(holders)),
             replicas,
             readable: if replicas == 0 { 0 } else { left(primary, synced, self.rolled_back) },
-            undamaged: left(acks, durable, disks | self.damaged)
-                .max(surveyed(holders & !self.damaged)),
         }
     }
 }

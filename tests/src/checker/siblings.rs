@@ -3,7 +3,7 @@
 //! Invariant checked: a write replaces what its client had read, by the context, and nothing else.
 //! So a read that must see a put (`visibility.rs`) returns its value, unless a write of a client that had
 //! read it may have replaced it; a read that must see a write returns nothing that this write
-//! replaced; and no read returns both, unless every copy of that write is lost or in a damaged range.
+//! replaced; and no read returns both.
 //!
 //! What a client had read is derived from the history alone, not from the context's bytes: the
 //! values in the reply, and those that they had replaced. A delete without a context replaces what
@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Violation;
 use super::ledger::{Ledger, Write};
-use super::losses::KeyFaults;
 use super::visibility::Visibility;
 use crate::history::{Call, Event, EventId, History, ValueId};
 
@@ -103,13 +102,6 @@ fn known_after(history: &History, event: Option<EventId>) -> Vec<ValueId> {
     }
 }
 
-/// Whether every remaining copy of a write may have been in a damaged range. A stored state does not name the values that it
-/// has replaced, so a rebuild must then keep the values of the other replicas too.
-fn may_be_salvaged(history: &History, write: &Write, read: &Event) -> bool {
-    write.survival.during(0, read.returned).undamaged == 0
-        && KeyFaults::of(history, read.key).is_damaged(write.invoked..=read.returned)
-}
-
 /// Returns all violations.
 #[must_use]
 pub fn check(history: &History) -> Vec<Violation> {
@@ -135,7 +127,7 @@ pub fn check(history: &History) -> Vec<Violation> {
             {
                 report(format!("value {value} of event {} is missing: {reason}", write.id));
             }
-            if (reason.is_some() || is_shown) && !may_be_salvaged(history, write, event) {
+            if reason.is_some() || is_shown {
                 for value in replacements.replaced_by(write.id).filter(|v| shown.contains(v)) {
                     let why = reason.map_or("it is shown as well".to_owned(), |r| r.to_string());
                     report(format!("value {value}, which event {} replaced: {why}", write.id));
@@ -148,13 +140,9 @@ pub fn check(history: &History) -> Vec<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use annulus_engine::model::{Dot, Timestamp, Token, TokenRange};
-    use annulus_net::wire::fields::Version;
-
-    use super::super::toy::{Bug, caught, clean, generate};
+    use super::super::toy::{Bug, caught, clean};
     use super::*;
-    use crate::history::{Answer, DamageReport, Expect, KeyDamage, KeyOnDisk, Mark, Mode};
-    use crate::history::{Reading, Receipt, Seen, Shards, origin_of};
+    use crate::history::Mode;
 
     #[test]
     fn valid_histories_pass() {
@@ -176,60 +164,5 @@ mod tests {
     #[test]
     fn resurrected_value_is_caught() {
         caught(check, Mode::Siblings, Bug::ForgetReplaced);
-    }
-
-    /// Seed 1892000000000910 of `tables`.
-    #[test]
-    fn replaced_value_may_return_only_if_damage_took_the_last_copy_of_its_replacement() {
-        let version = |value: ValueId| Version {
-            timestamp: Timestamp(5),
-            dot: Dot { origin: origin_of(0), sequence: value },
-        };
-        let event = |invoked, call, answer| Event {
-            client: 0,
-            key: 0,
-            node: 0,
-            invoked,
-            returned: invoked + 1,
-            call,
-            answer,
-        };
-        let put = |invoked, value, after, acks| {
-            let receipt = Receipt { version: version(value), acks, primary: acks, durable: acks };
-            let call = Call::Put { value, after, expect: Expect::Always, ttl_ms: 0 };
-            event(invoked, call, Answer::Written(receipt))
-        };
-        let values = [1, 2].map(|value| Seen { value, version: version(value), expiry_ms: 0 });
-        let both = Reading { values: values.into(), as_of: Timestamp(0), answers: 1, primaries: 1 };
-        // Node 0 is damaged at this token, and the holders have the second write afterwards.
-        let passes = |acks, token, holders: &[u32], lost: &[u32]| {
-            let mut history = generate(1, Mode::Siblings, None);
-            let read = event(40, Call::Get, Answer::Values(both.clone()));
-            history.events = vec![put(10, 1, None, 2), put(20, 2, Some(0), acks), read];
-            history.placement.tokens.insert(0, Token(7));
-            let disk = |node| KeyOnDisk {
-                node,
-                is_replica: true,
-                writes: holders.contains(&node).then_some(version(2)).into_iter().collect(),
-                ..KeyOnDisk::default()
-            };
-            let damage =
-                KeyDamage { destroyed: Some(version(2)), disks: (0..3).map(disk).collect() };
-            history.damage = vec![DamageReport {
-                shard: Shards::of([0], 1),
-                ranges: vec![TokenRange { first: Token(token), last: Token(token) }],
-                is_in_log: false,
-                keys: [(0, damage)].into(),
-            }];
-            history.marks = vec![Mark::Damaged { node: 0, fault: 0, at: 30 }];
-            history.marks.extend(lost.iter().map(|&node| Mark::DiskLost { node, at: 31 }));
-            check(&history).is_empty()
-        };
-        assert!(passes(2, 7, &[1], &[1]));
-        assert!(passes(1, 7, &[], &[]));
-        assert!(!passes(2, 7, &[1], &[]), "another replica has the write");
-        assert!(!passes(2, 7, &[1, 2], &[1]), "the third replica has it too");
-        assert!(!passes(1, 7, &[1, 2], &[]), "it has reached the other replicas");
-        assert!(!passes(2, 8, &[], &[0, 1]), "a lost disk leaves no earlier state");
     }
 }

@@ -487,7 +487,7 @@ fn context_fits_a_request_after_many_nodes_wrote_to_the_partition() {
 }
 
 #[test]
-fn replicas_converge_and_store_no_vector_implied_by_the_base() {
+fn replicas_converge_and_store_the_entries_of_replaced_siblings() {
     let ((one, a), (other, b)) = two();
     put_sibling(&one, &a, b"a1", None);
     put_sibling(&other, &b, b"b1", None);
@@ -512,9 +512,9 @@ fn replicas_converge_and_store_no_vector_implied_by_the_base() {
     assert_eq!(values(&filled(&one, &a)), [b"a2", b"b2"]);
     merge_state(&other, &b, &filled(&one, &a));
     for (world, shard) in [(&one, &a), (&other, &b)] {
-        // Only the newest dot, which the base did not imply when the state was stored.
+        // The base implies the second entry, but only the entry shows that `b1` was replaced.
         let vector = stored_vector(world, shard);
-        assert_eq!(vector, [dot(1, 2)].into_iter().collect());
+        assert_eq!(vector, [dot(1, 2), dot(2, 2)].into_iter().collect());
     }
 }
 

@@ -2,7 +2,7 @@
 
 use annulus_engine::model::NamespaceId;
 use annulus_net::wire::fields::Level;
-use annulus_tests::calls::PlannedCall;
+use annulus_tests::calls::{PlannedCall, Verb};
 use annulus_tests::checker::{self, Tally};
 use annulus_tests::cluster::{
     Aim, ClusterOptions, Damage, LWW, REGISTERS, SIBLINGS, SimCluster, StoredRecord,
@@ -147,4 +147,35 @@ fn guarantees_hold_with_damage_on_several_nodes() {
     let damage: Vec<(usize, usize)> = stats.iter().map(|it| it.damage).collect();
     assert!(3 * damage.iter().filter(several).count() > damage.len(), "{damage:?}");
     assert!(damage.iter().filter(losses).count() > 1, "{damage:?}");
+}
+
+/// Node 2 has only the first write of each key. Nodes 0 and 1 have overwritten or deleted them.
+fn start_with_a_replica_behind(namespace: NamespaceId) -> (SimCluster, ClusterOptions) {
+    let options = ClusterOptions { has_cache: false, ..options(1, 3, namespace) };
+    let mut cluster = start(&options);
+    write(&mut cluster, 0, 0..KEYS, put(namespace));
+    flush(&mut cluster);
+    cluster.kill(2);
+    cluster.drive(SECOND);
+    write(&mut cluster, 0, 0..KEYS / 2, put(namespace));
+    write(&mut cluster, 0, KEYS / 2..KEYS, PlannedCall { verb: Verb::Delete, ..put(namespace) });
+    cluster.drive(2 * SECOND);
+    (cluster, options)
+}
+
+#[test]
+fn intact_records_survive_damage_to_the_logs_or_footers_of_both_copies() {
+    for namespace in [LWW, SIBLINGS, REGISTERS] {
+        for damage in [Damage::Log, Damage::Footer] {
+            let (mut cluster, options) = start_with_a_replica_behind(namespace);
+            if damage == Damage::Footer {
+                flush(&mut cluster);
+            }
+            for node in 0..2 {
+                assert_ne!(cluster.damage(node, damage, Aim::Key(namespace, node)), []);
+            }
+            (0..3).for_each(|node| cluster.start(node));
+            check(&mut cluster, options);
+        }
+    }
 }

@@ -34,7 +34,9 @@ use crate::shard::{
 use crate::sstable::{Codec, TableOptions};
 use crate::tables::metadata::{EditMetadata, LOG, Lost};
 use crate::tables::salvage::Salvage;
-use crate::tables::{Layout, Owner, TableLimits, TablePool, TableSet, TableSetEdit, Tables};
+use crate::tables::{
+    DamagePolicy, Layout, Owner, TableLimits, TablePool, TableSet, TableSetEdit, Tables,
+};
 use crate::{Error, Result};
 
 /// Directory of the log inside a shard's directory.
@@ -224,8 +226,16 @@ async fn prepare_with<D: Disk, R: Runtime>(
     let Startup { compression, on_damage, mut pool } = startup;
     options.validate()?;
     let has_others = options.replicated && !options.alone;
-    pool.has_replicas = has_others;
     let identity = Identity::open_or_create(&disk, dir, wanted).await?;
+    let partition_bits = identity.partition_bits;
+    pool.damage = DamagePolicy {
+        has_replicas: has_others,
+        accepts_missing: on_damage == OnDamage::Accept,
+        rescue: Some(TableOptions {
+            partition_bits,
+            ..table_options(&options, compression.clone())
+        }),
+    };
     let owner = Owner::of(&identity);
     let log_dir = dir.join(LOG_DIR);
     let tables = match open_tables(&disk, dir, owner, &pool).await {

@@ -38,7 +38,7 @@ pub(super) async fn retry<F: File>(
 }
 
 /// Repeats such a read in ever smaller pieces.
-pub(super) async fn read_around<F: File>(
+pub(crate) async fn read_around<F: File>(
     file: &F,
     path: &Path,
     offset: u64,

@@ -723,7 +723,7 @@ pub async fn verify_namespaces<F: File>(
 }
 
 /// Extends a span to the device's units: returns its offset, the span's position in it, its length.
-fn round_out(unit: usize, offset: u64, len: usize) -> (u64, usize, usize) {
+pub(crate) fn round_out(unit: usize, offset: u64, len: usize) -> (u64, usize, usize) {
     let start = offset - offset % unit as u64;
     let at = usize::try_from(offset - start).expect("below the alignment");
     (start, at, (at + len).next_multiple_of(unit))
@@ -751,7 +751,12 @@ pub(crate) async fn read_span<F: File>(
 
 /// Checks that the read of the span at `offset` has returned `len` bytes.
 #[inline]
-fn check_complete(buf: &[u8], len: usize, identity: &TableIdentity, offset: u64) -> Result<()> {
+pub(crate) fn check_complete(
+    buf: &[u8],
+    len: usize,
+    identity: &TableIdentity,
+    offset: u64,
+) -> Result<()> {
     if buf.len() < len {
         return Err(corrupt(
             &identity.path,

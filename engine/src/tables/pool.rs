@@ -11,7 +11,7 @@ use std::rc::Rc;
 use super::buffer_limits::BufferLimits;
 use super::residency::TableMemory;
 use crate::disk::{Disk, File};
-use crate::sstable::{FileCache, Table, TableId};
+use crate::sstable::{FileCache, Table, TableId, TableOptions};
 
 /// Limits on the resources of one shard's tables. The default is no limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,8 +61,18 @@ pub(crate) struct TablePool<F> {
     pub(super) resources: Rc<Resources<F>>,
     /// Tables that an earlier instance of the shard may still read.
     pub(super) inherited: BTreeMap<TableId, Rc<Table<F>>>,
+    pub(crate) damage: DamagePolicy,
+}
+
+/// What becomes of a table that cannot be opened.
+#[derive(Clone, Default)]
+pub(crate) struct DamagePolicy {
     /// Whether a table whose footer the drive cannot read is quarantined, because other nodes have its records.
     pub(crate) has_replicas: bool,
+    /// Whether a table without a file counts as lost. Otherwise the shard does not open.
+    pub(crate) accepts_missing: bool,
+    /// The format in which the intact blocks of a quarantined table are kept, with the partition bits before any split.
+    pub(crate) rescue: Option<TableOptions>,
 }
 
 impl<F: File> TablePool<F> {
@@ -83,7 +93,7 @@ impl<F: File> TablePool<F> {
                 indexes_namespaces: Cell::new(false),
             }),
             inherited: BTreeMap::new(),
-            has_replicas: false,
+            damage: DamagePolicy::default(),
         }
     }
 

@@ -19,8 +19,9 @@ use super::edit::{Consumed, TableSetEdit, TableSummary};
 use super::layout::Layout;
 use super::manifest::{Manifest, Owner};
 use super::metadata::{EditMetadata, Lost, Replica};
-use super::pool::{Resources, TableLimits, TablePool};
+use super::pool::{DamagePolicy, Resources, TableLimits, TablePool};
 use super::ranges::Ranges;
+use super::rescue::Rescue;
 use super::residency::Arrival;
 use super::set::{LiveTable, TableSet};
 use crate::disk::{Disk, File, OpenMode};
@@ -29,7 +30,7 @@ use crate::log::Lsn;
 use crate::model::{PartitionId, Token, TokenRange};
 use crate::sstable::bad_sectors::is_unreadable;
 use crate::sstable::format::SECTOR;
-use crate::sstable::{Table, TableFile, TableId, TableIdentity, file_salt};
+use crate::sstable::{Table, TableFile, TableId, TableIdentity, TableOptions, file_salt};
 use crate::steps::Steps;
 
 /// Directory of the tables inside a shard's directory.
@@ -165,11 +166,11 @@ impl<D: Disk> Tables<D> {
             names.iter().filter_map(|name| TableId::from_file_name(name)).collect();
         let mut edit = TableSetEdit::default();
         let mut lost = layout.lost.clone();
+        let policy = pool.map(|pool| pool.damage.clone()).unwrap_or_default();
         let is_damage = |error: &Error| {
-            matches!(error, Error::Corrupt { .. })
-                || (is_unreadable(error) && pool.is_some_and(|pool| pool.has_replicas))
+            matches!(error, Error::Corrupt { .. }) || (is_unreadable(error) && policy.has_replicas)
         };
-        let opened = {
+        let mut opened = {
             let opens = layout.entries().map(|entry| {
                 let id = entry.id();
                 let (disk, table_dir) = (&disk, &table_dir);
@@ -192,7 +193,7 @@ impl<D: Disk> Tables<D> {
             while let Some((entry, is_there, table)) = opens.next().await {
                 match table {
                     Ok(table) => drop(opened.insert(table.id(), table)),
-                    Err(error) if is_there && is_damage(&error) => {
+                    Err(error) if (is_there || policy.accepts_missing) && is_damage(&error) => {
                         tracing::error!(%error, "cannot open a table; quarantining it");
                         edit.removed.push(entry.id());
                         let max_timestamp = entry.summary.max_timestamp;
@@ -204,9 +205,30 @@ impl<D: Disk> Tables<D> {
             }
             opened
         };
+        // The number of an orphaned file is not reused either.
+        let mut next_table = layout.next_table.max(ids.last().map_or(0, |id| id.0 + 1));
+        let quarantined =
+            layout.entries().filter(|it| edit.removed.contains(&it.id()) && ids.contains(&it.id()));
+        for entry in Vec::from_iter(quarantined) {
+            let Some(options) = policy.rescue.clone() else { break };
+            let partition_bits = options.partition_bits + layout.splits;
+            let (old, new) = (
+                identity(&table_dir, owner, entry.id()),
+                identity(&table_dir, owner, TableId(next_table)),
+            );
+            next_table += 1;
+            let rescue = Rescue { disk: &disk, layout: &layout, entry, old, new };
+            if let Some(table) =
+                run_rescue(&rescue, TableOptions { partition_bits, ..options }, resources).await?
+            {
+                disk.sync_dir(&table_dir).await?;
+                rescue.add_to(&mut edit, table.meta());
+                opened.insert(table.id(), table);
+            }
+        }
         if !edit.removed.is_empty() {
             // The edit comes first: a file that the manifest names must exist.
-            edit.facts.lost = Some(lost);
+            (edit.facts.lost, edit.next_table) = (Some(lost), next_table);
             layout = layout
                 .apply(&edit)
                 .map_err(|what| Error::Invalid { what: format!("table set edit: {what}") })?;
@@ -233,9 +255,7 @@ impl<D: Disk> Tables<D> {
                 }
             }
         }
-        // The number of an orphaned file is not reused either.
-        let used = ids.iter().map(|id| id.0 + 1).max().unwrap_or(0);
-        layout.next_table = layout.next_table.max(used);
+        layout.next_table = next_table;
         for (table, offset) in layout.condemned_blocks() {
             opened.get(&table).inspect(|table| table.condemn(offset));
         }
@@ -312,7 +332,7 @@ impl<D: Disk> Tables<D> {
         });
         let tables = set.tables().map(|live| Rc::clone(live.table())).chain(removed);
         TablePool {
-            has_replicas: false,
+            damage: DamagePolicy::default(),
             resources: Rc::clone(self.resources()),
             inherited: tables.map(|table| (table.id(), table)).collect(),
         }
@@ -699,11 +719,13 @@ async fn open_table<D: Disk>(
     };
     let (file, len) = match opening.await {
         Err(error) if error.is_not_found() => {
-            return Err(Error::corrupt(
+            return Err(Error::Corrupt {
                 path,
-                0,
-                "the table is in the manifest, but its file is missing",
-            ));
+                offset: 0,
+                what: "the table is in the manifest, but its file is missing".to_owned(),
+                remedy: "put the file back, or keep all other records with `serve --accept-loss`; a cluster then \
+                         rebuilds the table from other replicas",
+            });
         }
         opened => opened?,
     };
@@ -717,6 +739,28 @@ async fn open_table<D: Disk>(
         memory.admit(&table, if size.is_some() { Arrival::Recovered } else { Arrival::Written });
     }
     Ok(Rc::new(table))
+}
+
+/// Returns the new table, if there is one. A failure leaves the records in the quarantined file.
+async fn run_rescue<D: Disk>(
+    rescue: &Rescue<'_, D>,
+    options: TableOptions,
+    resources: Option<&Resources<D::File>>,
+) -> Result<Option<Rc<Table<D::File>>>> {
+    let (disk, new) = (rescue.disk, &rescue.new);
+    let table = match rescue.copy(options).await {
+        Ok(Some(meta)) => open_table(disk, resources, new.clone(), Some(meta.size)).await.map(Some),
+        copied => copied.map(|_| None),
+    };
+    match table {
+        Ok(Some(table)) => return Ok(Some(table)),
+        Ok(None) => {}
+        Err(error) => tracing::error!(%error, "cannot keep the intact blocks of a damaged table"),
+    }
+    match disk.remove(&new.path).await {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(None),
+    }
 }
 
 /// `range`, with the consumed tokens on both sides: the blocks at its ends may now be consumed too.

@@ -33,7 +33,7 @@ pub enum Damage {
     Section,
     /// A few reads of the table return a wrong bit, although the file is intact.
     FlakyReads,
-    /// The node is killed, and a bit of the table's footer flips, so the next start loses the whole table.
+    /// The node is killed, and bits flip in the record's block and in the table's footer, so the table cannot be opened.
     Footer,
     /// The node is killed, and a bit of the record flips in the log. The next start uses `--accept-loss`.
     Log,
@@ -160,8 +160,11 @@ impl SimCluster {
             true => vec![TokenRange::FULL],
             false => blocks.iter().map(|it| it.tokens).collect(),
         };
-        let destroyed: Vec<_> =
-            blocks.iter().flat_map(|it| &it.records).chain(logged).cloned().collect();
+        let is_intact = |block: &StoredBlock| {
+            after.blocks.iter().any(|it| (&it.table, &it.bytes) == (&block.table, &block.bytes))
+        };
+        let destroyed = blocks.iter().filter(|it| !is_intact(it)).flat_map(|it| &it.records);
+        let destroyed: Vec<_> = destroyed.chain(logged).cloned().collect();
         if ranges.is_empty() {
             return destroyed;
         }
@@ -223,7 +226,10 @@ impl SimCluster {
         match damage {
             Damage::Block => flip(bytes.start, bytes.end),
             Damage::Section => flip(footer - 3 * SECTION_BYTES, footer),
-            Damage::Footer => flip(footer, footer + SECTION_BYTES),
+            Damage::Footer => {
+                flip(bytes.start, bytes.end);
+                flip(footer, footer + SECTION_BYTES);
+            }
             Damage::Sector => disk.break_sector(table, bytes.start),
             Damage::FlakyReads => {
                 let rule = Rule::nth(Op::Read, rng.between(1, 3), Fault::FlipBit);

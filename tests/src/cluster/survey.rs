@@ -8,14 +8,16 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use annulus_engine::Result;
-use annulus_engine::disk::{Disk as _, OpenMode};
+use annulus_engine::buffer::AlignedBuf;
+use annulus_engine::disk::{Disk as _, File, OpenMode};
 use annulus_engine::identity::Identity;
 use annulus_engine::log::{Control, OnDamage, ReplayItem, replay_with};
 use annulus_engine::model::siblings::KeyState;
 use annulus_engine::model::{Kind, NamespaceId, RecordRef, SeenSet, Token, TokenRange};
 use annulus_engine::recover::{LOG_DIR, log_identity};
 use annulus_engine::sim::{SimDisk, SimExecutor, SimRuntime};
-use annulus_engine::sstable::{Table, TableIdentity, file_salt};
+use annulus_engine::sstable::format::{BLOCK_UNIT, BlockHeader};
+use annulus_engine::sstable::{Block, BlockHandle, Table, TableIdentity, file_salt};
 use annulus_engine::tables::manifest::{manifest_name, parse_manifest_name, replay_file};
 use annulus_engine::tables::store::TABLE_DIR;
 use annulus_engine::tables::{Entry, Layout, Owner};
@@ -45,7 +47,7 @@ pub struct StoredRecord {
 pub(super) struct StoredBlock {
     pub(super) table: PathBuf,
     pub(super) bytes: Range<u64>,
-    /// The tokens that the index assigns to it.
+    /// The tokens that the index assigns to it, or those of the table if that cannot be opened.
     pub(super) tokens: TokenRange,
     pub(super) records: Vec<StoredRecord>,
 }
@@ -172,7 +174,7 @@ async fn read_layout(disk: &SimDisk, dir: &Path, owner: Owner) -> Option<Layout>
     Some(replay_file(&file, &path, owner, id).await.ok()?.layout)
 }
 
-/// Fails if the table cannot be opened.
+/// Fails if the table has no file.
 async fn read_table(
     disk: &SimDisk,
     dir: &Path,
@@ -183,24 +185,52 @@ async fn read_table(
     let id = entry.id();
     let (path, salt) =
         (dir.join(TABLE_DIR).join(id.file_name()), file_salt(owner.cluster, owner.shard, id));
-    let file = disk.open(&path, OpenMode::Read).await?;
-    let table = Table::open(file, TableIdentity { id, salt, path: path.clone() }).await?;
-    let (index, mut blocks) = (table.index(), Vec::new());
-    for number in 0..index.block_count() {
-        let (handle, is_last) = (index.handle(number), number + 1 == index.block_count());
-        let last = if is_last { index.last_token() } else { index.first_token(number + 1) };
-        let tokens = TokenRange { first: index.first_token(number), last };
-        let is_live = entry.live.overlaps(&tokens)
-            && layout.condemned_blocks().all(|it| it != (id, handle.offset));
-        if is_live && let Ok(block) = table.read_block(handle).await {
-            let records = block.iter().filter(|it| entry.live.contains(it.token));
-            blocks.push(StoredBlock {
-                table: path.clone(),
-                bytes: handle.offset..handle.offset + u64::from(handle.len),
-                tokens,
-                records: records.map(|it| StoredRecord::of(&it)).collect(),
-            });
+    let open = async || disk.open(&path, OpenMode::Read).await;
+    let mut found = Vec::new();
+    match Table::open(open().await?, TableIdentity { id, salt, path: path.clone() }).await {
+        Ok(table) => {
+            let index = table.index();
+            for number in 0..index.block_count() {
+                let is_last = number + 1 == index.block_count();
+                let last = if is_last { index.last_token() } else { index.first_token(number + 1) };
+                let tokens = TokenRange { first: index.first_token(number), last };
+                if entry.live.overlaps(&tokens) {
+                    found.extend(
+                        table.read_block(index.handle(number)).await.map(|it| (tokens, it)),
+                    );
+                }
+            }
+        }
+        Err(_) => {
+            let blocks = search_blocks(&open().await?, salt).await?;
+            found.extend(blocks.into_iter().map(|it| (entry.summary.span, it)));
         }
     }
-    Ok(blocks)
+    found
+        .retain(|(_, block)| layout.condemned_blocks().all(|it| it != (id, block.handle().offset)));
+    let stored = |(tokens, block): (TokenRange, Block)| {
+        let BlockHandle { offset, len } = block.handle();
+        let records = block.iter().filter(|it| entry.live.contains(it.token));
+        let records = records.map(|it| StoredRecord::of(&it)).collect();
+        StoredBlock { table: path.clone(), bytes: offset..offset + u64::from(len), tokens, records }
+    };
+    Ok(found.into_iter().map(stored).collect())
+}
+
+/// Tries every offset at which a block can begin.
+async fn search_blocks(file: &impl File, salt: u64) -> Result<Vec<Block>> {
+    let size = usize::try_from(file.len().await?).expect("a small table");
+    let (unit, mut bytes) = (file.alignment(), AlignedBuf::zeroed(size));
+    for at in (0..size).step_by(unit) {
+        if let Ok(sector) = file.read_at(at as u64, unit).await {
+            bytes[at..at + sector.len()].copy_from_slice(&sector);
+        }
+    }
+    let bytes = Rc::new(bytes);
+    let block_at = |at: usize| {
+        let len = BlockHeader::parse(&bytes[at..]).ok()?.block_len();
+        let handle = BlockHandle { offset: at as u64, len: len.try_into().ok()? };
+        Block::parse_shared(&bytes, at, handle, salt).ok()
+    };
+    Ok((0..size).step_by(BLOCK_UNIT).filter_map(block_at).collect())
 }

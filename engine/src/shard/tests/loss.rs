@@ -52,7 +52,7 @@ fn logged(replicated: bool) -> (World, u64, Timestamp) {
     (world, sequence, stamp)
 }
 
-fn try_open(world: &World, on_damage: OnDamage) -> Result<TestShard> {
+pub(super) fn try_open(world: &World, on_damage: OnDamage) -> Result<TestShard> {
     let (disk, runtime) = (world.disk.clone(), world.executor.runtime());
     let (dir, identity) = (Path::new(DIR), world.identity());
     world.run(Shard::open_with(disk, runtime, dir, &identity, world.options, None, on_damage))

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use super::*;
+use crate::log::OnDamage;
 use crate::sim::Rng;
 use crate::tables::{Lost, TableSetEdit};
 
@@ -340,6 +341,31 @@ fn unopenable_table_is_quarantined_and_its_keys_are_unknown() {
         shard = world.crash(9);
     }
     assert!(world.disk.read_file(&aside).is_some(), "it is kept");
+}
+
+#[test]
+fn intact_blocks_of_an_unopenable_table_are_kept() {
+    let mut world = roomy();
+    let (_, table) = without_footer(&world);
+    world.disk.flip_bit(&table, 8 * 5_000);
+    drop(world.open());
+    let shard = world.crash(1);
+    assert_eq!(missing(&world, &shard).len(), 399, "they do not prove that no record is missing");
+    world.run(shard.give_up_unknown(TokenRange::FULL)).expect("gives up");
+    let found = (0..400).filter(|i| world.get(&shard, &name(*i)) == Some(value_of(*i))).count();
+    assert!((300..400).contains(&found), "{found}");
+}
+
+#[test]
+fn missing_table_counts_as_lost_only_if_that_is_accepted() {
+    let mut world = roomy();
+    let (_, table) = without_footer(&world);
+    assert!(world.disk.remove_file(&table));
+    let error = loss::try_open(&world, OnDamage::Refuse).err().expect("refused").to_string();
+    assert!(error.contains("--accept-loss"), "{error}");
+    drop(loss::try_open(&world, OnDamage::Accept).expect("opens"));
+    let shard = world.crash(1);
+    assert_eq!(missing(&world, &shard).len(), 399, "key7 is in the log");
 }
 
 #[test]

@@ -9,15 +9,16 @@
 //! - No item shows less than a write that was acknowledged before the read, if their replicas must overlap. So no
 //!   item is lost, and no deleted item returns.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use annulus_engine::model::{Instant, NamespaceId};
+use annulus_engine::model::{Instant, NamespaceId, Token};
 use annulus_net::wire::Version;
 
 use crate::checker::Violation;
 use crate::checker::losses::KeyFaults;
-use crate::history::{History, Receipt};
+use crate::history::{History, Mark, Receipt};
+use crate::workload::HASH_SEED;
 
 /// A namespace and the number of a group in it.
 pub type Group = (NamespaceId, u8);
@@ -134,8 +135,8 @@ impl ItemHistory {
                 let rank = |at: usize| {
                     (writes[at].outcome == WriteOutcome::Unknown, writes[at].version, at)
                 };
-                let required =
-                    (0..writes.len()).filter(|at| must_see(page, &writes[*at], replicas, &faults));
+                let required = (0..writes.len())
+                    .filter(|at| must_see(page, &writes[*at], replicas, run, &faults));
                 let floor = required.max_by_key(|at| rank(*at));
                 let is_possible = |at: usize, is_delete: bool| {
                     let is_sent = |it: &ItemWrite| {
@@ -172,13 +173,43 @@ impl ItemHistory {
 }
 
 /// Whether the replicas that still have the write overlap those of the page.
-fn must_see(page: &Page, write: &ItemWrite, replica_count: u8, faults: &KeyFaults<'_>) -> bool {
+fn must_see(
+    page: &Page,
+    write: &ItemWrite,
+    replica_count: u8,
+    run: &History,
+    faults: &KeyFaults<'_>,
+) -> bool {
     let WriteOutcome::Acknowledged { at, replicas } = write.outcome else { return false };
-    let receipt =
-        Receipt { acks: replicas, primary: replicas, durable: replicas, ..Receipt::default() };
-    let copies =
-        || faults.survival(write.sent.0, at.0, receipt).during(page.sent.0, page.replied.0);
-    at <= page.sent && copies().readable + page.replicas > replica_count
+    let copies = |count: u8| {
+        let receipt = Receipt { acks: count, primary: count, durable: count, ..Receipt::default() };
+        faults.survival(write.sent.0, at.0, receipt).during(page.sent.0, page.replied.0)
+    };
+    // The surveys do not tell the items of a group apart, so any destroyed record of the group may have been this one.
+    let has_intact_copy = || {
+        let token = Token::of_group(page.group.0, &group_name(page.group), HASH_SEED);
+        let damaged = |until: u64| {
+            let nodes = run.marks.iter().filter_map(|mark| match *mark {
+                Mark::Damaged { node, fault, at } if (write.sent.0..=until).contains(&at) => {
+                    run.damage[fault].destroyed.contains(&token).then_some(node)
+                }
+                _ => None,
+            });
+            u8::try_from(nodes.collect::<BTreeSet<_>>().len()).expect("a few nodes")
+        };
+        let spread = run.converged_after(at.0).unwrap_or(u64::MAX).min(page.replied.0);
+        let early = damaged(spread);
+        (early == 0 || copies(replicas.saturating_sub(early)).replicas > 0)
+            && damaged(page.replied.0) < replica_count
+    };
+    at <= page.sent
+        && copies(replicas).readable + page.replicas > replica_count
+        && has_intact_copy()
+}
+
+/// The name of a group in its namespace.
+pub(crate) fn group_name(group: Group) -> [u8; 2] {
+    [b'g', group.1]
 }
 
 /// Whether a write with an unknown outcome was over too early to win over the later one.

@@ -197,7 +197,13 @@ impl SimCluster {
             }
         };
         let shard = Shards::of([address.shard], self.shard_count(address.node));
-        let report = DamageReport { shard, ranges, is_in_log, keys: BTreeMap::new() };
+        let report = DamageReport {
+            shard,
+            ranges,
+            is_in_log,
+            destroyed: destroyed.iter().map(|it| it.token).collect(),
+            keys: BTreeMap::new(),
+        };
         self.history_log.note_damage(address.node, self.executor.runtime().now(), &report, of_key);
         destroyed
     }

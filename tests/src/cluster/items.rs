@@ -25,7 +25,7 @@ use annulus_node::metadata::namespaces::{Mode, Settings};
 use super::client::ClientAction;
 use super::wires::Output;
 use super::{LWW, SimCluster, host};
-use crate::item_history::{Group, ItemHistory, ItemWrite, Page, WriteOutcome};
+use crate::item_history::{Group, ItemHistory, ItemWrite, Page, WriteOutcome, group_name};
 
 const MS: u64 = 1_000_000;
 /// The numbers of these clients: above those of operators, and below those of Redis clients.
@@ -236,7 +236,7 @@ impl ItemClient {
             if last.is_none_or(|last| last.outcome != WriteOutcome::Unknown) {
                 let is_delete = last.is_some_and(|last| !last.is_delete)
                     && self.rng.below(100) < delete_percent;
-                let key = item_key(&[b'g', group.1], &item.to_be_bytes()).expect("a short key");
+                let key = item_key(&group_name(group), &item.to_be_bytes()).expect("a short key");
                 planned.push((item, key, (!is_delete).then(|| writes.len().to_string())));
             }
         }
@@ -307,8 +307,11 @@ impl ItemClient {
             }
             None => page,
         };
-        let (name, from, to) =
-            ([b'g', page.group.1], page.bounds.start.to_be_bytes(), page.bounds.end.to_be_bytes());
+        let (name, from, to) = (
+            group_name(page.group),
+            page.bounds.start.to_be_bytes(),
+            page.bounds.end.to_be_bytes(),
+        );
         let from = if page.bounds.start == 0 { &[][..] } else { &from };
         let to = if page.bounds.end == self.options.items { &[][..] } else { &to };
         let mut selection = Selection::new(&name, from, to);

@@ -167,6 +167,9 @@ impl SimCluster {
             let micros = self.now().nanos_since(paused.paused_at) / 1000;
             self.move_clocks(node, -micros.cast_signed());
             self.resume(node);
+            // Clients state deadlines in the node's clock. They are late by the pause until the next clock report, which is
+            // due after 1 s and needs a request. A client can be waiting for another one for 2 s.
+            self.nodes[node as usize].disturbed = self.now().after_nanos(3_000_000_000);
         }
     }
 

@@ -3,10 +3,10 @@
 //! Invariant: a [`DamageReport`] comes from reading the disks, and alone decides what damage excuses. A [`RecordedLoss`]
 //! is a claim of the nodes, which is checked and excuses nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use annulus_engine::model::{SeenSet, Timestamp, TokenRange};
+use annulus_engine::model::{SeenSet, Timestamp, Token, TokenRange};
 use annulus_net::wire::fields::Version;
 
 use super::{History, Mode, Shards};
@@ -19,6 +19,8 @@ pub(crate) struct DamageReport {
     pub(crate) ranges: Vec<TokenRange>,
     /// Whether it is in the log, which also contains the shard's promises.
     pub(crate) is_in_log: bool,
+    /// The tokens of the records that it has destroyed.
+    pub(crate) destroyed: BTreeSet<Token>,
     /// The keys in these ranges that had been used by then.
     pub(crate) keys: BTreeMap<u32, KeyDamage>,
 }

@@ -214,6 +214,13 @@ impl BlockCache {
         self.make_room(0);
     }
 
+    /// Evicts all blocks and rows.
+    pub(crate) fn evict_all(&mut self) {
+        let budget = self.budget;
+        self.set_budget(0);
+        self.set_budget(budget);
+    }
+
     /// Counters and bytes.
     #[must_use]
     pub fn stats(&self) -> CacheStats {

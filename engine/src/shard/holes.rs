@@ -100,6 +100,14 @@ impl<D: Disk, R: Runtime> Holes<'_, D, R> {
         Ok(ReadablePage { next, holes: holes.into_inner() })
     }
 
+    /// Empties the cache if the range has damaged blocks. A lookup could otherwise return a record that the scan of a
+    /// rebuild, and so every other replica, has not seen.
+    pub fn evict(&self, range: TokenRange) {
+        if !self.0.damaged_blocks(range).is_empty() {
+            self.0.state.cache.borrow_mut().evict_all();
+        }
+    }
+
     /// Forgets the damaged blocks in the range that can be read again, unless a part of them has been rebuilt.
     pub async fn recheck(&self, range: TokenRange) {
         let state = &*self.0.state;

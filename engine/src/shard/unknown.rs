@@ -145,10 +145,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         drop(set);
         // The rebuild has seen neither a cached record of one block, nor its tombstone in another.
         if may_be_obsolete {
-            let cache = &mut *state.cache.borrow_mut();
-            let budget = cache.budget();
-            cache.set_budget(0);
-            cache.set_budget(budget);
+            state.cache.borrow_mut().evict_all();
         }
         let edit = |layout: &Layout| {
             let marks = condemned.iter().map(|(table, offset)| (*table, offset | CONDEMNED));

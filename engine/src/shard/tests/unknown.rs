@@ -216,6 +216,18 @@ fn lose_other_table(world: &World, shard: &TestShard, range: TokenRange) {
     world.run(shard.state.tables.commit(Vec::new(), |_| edit)).expect("committed");
 }
 
+#[test]
+fn cached_copy_of_a_damaged_block_is_not_read_after_eviction() {
+    let world = roomy();
+    let (shard, _, table) = flushed(&world);
+    (0..2).for_each(|_| assert_eq!(missing(&world, &shard), [0usize; 0]));
+    world.disk.flip_bit(&table, 8 * 9000);
+    scan_as_rebuild(&world, &shard);
+    assert_eq!(missing(&world, &shard), [0usize; 0], "the cache has the block");
+    crate::shard::holes::Holes(&shard).evict(TokenRange::FULL);
+    assert!(!missing(&world, &shard).is_empty());
+}
+
 /// The other replicas have deleted the keys of the block, so the rebuild merges nothing.
 #[test]
 fn rebuilt_block_is_not_read_when_the_drive_returns_it() {

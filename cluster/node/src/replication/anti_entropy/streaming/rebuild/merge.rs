@@ -248,6 +248,7 @@ impl<D: Disk, R: Runtime> Merge<D, R> {
                 "an unreadable range may have contained writes that never reached a second disk"
             );
         }
+        Holes(&self.shard).evict(part);
         self.store(&keys, &mut merged).await?;
         drop(keys);
         drop(self.topology);
@@ -435,9 +436,9 @@ impl<D: Disk, R: Runtime> Merge<D, R> {
         let stored = match (mode, copies.choose()) {
             (Mode::Siblings, _) => {
                 let like = copies.records().next().expect("a source has the key");
-                let theirs = copies.other_siblings().map_err(invalid)?;
+                let found = copies.siblings().map_err(invalid)?;
                 Holes(&self.shard)
-                    .restore_siblings(&like, &theirs, &|it| copies.is_obsolete(it))
+                    .restore_siblings(&like, &found, &|it| copies.is_obsolete(it))
                     .await?
             }
             (_, Choice::Absent) => MergedIn::Duplicate,

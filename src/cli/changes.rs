@@ -19,7 +19,7 @@ use crate::cli::{Cause, Exit, Failure, Outcome, compat};
 pub(super) fn run(arguments: ChangesArguments) -> Outcome {
     let client = connect(&arguments.server, TIMEOUT_LONG)?;
     let namespace = namespace(&client, &arguments.namespace)?;
-    let clock = ServerClock::new(client.welcome().map_or(0, |welcome| welcome.wall_us));
+    let clock = ServerClock::read(&client)?;
     let timeout = arguments.server.timeout.map_or(TIMEOUT_LONG, |span| span.0);
     let mut options =
         ChangesOptions::default().with_prefix(arguments.prefix.into_vec()).with_timeout(timeout);

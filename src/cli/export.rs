@@ -8,9 +8,10 @@ mod resp;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-use annulus_backup::restore_marker_key;
+use annulus_backup::{expiry_time, restore_marker_key};
 use annulus_engine::model::siblings::KeyState;
 use annulus_engine::model::{PartitionId, Record, TokenRange, WallMicros};
+use annulus_net::client::{BlockingClient, block_on};
 use annulus_net::wire::{OperationFlags, Version};
 use annulus_node::units::Span;
 use indicatif::{ProgressBar, ProgressDrawTarget};
@@ -33,7 +34,7 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
              siblings; omit --format"
         )));
     }
-    let clock = ServerClock::new(client.welcome().map_or(0, |welcome| welcome.wall_us));
+    let clock = ServerClock::read(&client)?;
     let range = match arguments.partition {
         None => TokenRange::FULL,
         Some(partition) => {
@@ -167,19 +168,20 @@ impl SiblingCounter {
 
 /// The node's clock, which decides what has expired, whatever the clock of this host shows.
 pub(super) struct ServerClock {
-    server_ms: u64,
+    server: WallMicros,
     then: Instant,
 }
 
 #[expect(clippy::disallowed_methods, reason = "a tool's time goes on by the real clock")]
 impl ServerClock {
-    pub(super) fn new(server_ms: u64) -> ServerClock {
-        ServerClock { server_ms, then: Instant::now() }
+    pub(super) fn read(client: &BlockingClient) -> Result<ServerClock, Failure> {
+        let server = block_on(expiry_time(&client.asynchronous())).map_err(failure)?;
+        Ok(ServerClock { server, then: Instant::now() })
     }
 
     pub(super) fn now(&self) -> WallMicros {
         let since = u64::try_from(self.then.elapsed().as_micros()).unwrap_or(u64::MAX);
-        WallMicros(self.server_ms.saturating_add(since))
+        WallMicros(self.server.0.saturating_add(since))
     }
 }
 

@@ -287,19 +287,38 @@ fn concurrent_claims_of_a_target_have_one_winner() {
     }
 }
 
-#[test]
-fn client_clock_neither_names_nor_expires_backups() {
+/// The environment variable that puts the wall clock of a process a year ahead.
+fn clock_ahead(dir: &Path) -> String {
     const YEAR_AHEAD: &str = "#include <sys/syscall.h>\n#include <time.h>\n#include <unistd.h>\n\
         int clock_gettime(clockid_t id, struct timespec *t) {\n\
           int result = syscall(SYS_clock_gettime, id, t);\n\
           if (id == CLOCK_REALTIME) t->tv_sec += 365 * 86400;\n\
           return result;\n}\n";
-    let dir = scratch();
-    let library = dir.path().join("ahead.so");
+    let library = dir.join("ahead.so");
     let compile = ["-shared", "-fPIC", "-x", "c", "-", "-o", text(&library)];
     let _ = run_with_input(Path::new("cc"), compile, YEAR_AHEAD.as_bytes()).expect_code(0);
+    format!("LD_PRELOAD={}", text(&library))
+}
+
+#[test]
+fn live_ttls_are_restored_and_exported_after_a_clock_was_ahead() {
+    let dir = scratch();
+    let (source, target) = (cluster(dir.path(), "source"), dir.path().join("target"));
+    let _ = source.cli(&["put", "lease", "held", "--ttl", "1h"]).expect_code(0);
+    let _ = back_up(&source, &target, &[]).expect_code(0);
+    let node = setup(dir.path(), "node").under(&["env", &clock_ahead(dir.path())]).start();
+    let _ = node.cli(&["put", "future", "1"]).expect_code(0);
+    let node = node.terminate().0.under(&[]).start();
+    let _ = node.cli(&["restore", text(&target), "--ns", "default=copy"]).expect_code(0);
+    assert!(node.cli(&["get", "lease", "--ns", "copy"]).expect_code(0).text().contains("held"));
+    assert!(node.cli(&["export", "--ns", "copy"]).expect_code(0).text().contains("held"));
+}
+
+#[test]
+fn client_clock_neither_names_nor_expires_backups() {
+    let dir = scratch();
     let (node, target) = (cluster(dir.path(), "node"), dir.path().join("target"));
-    let preload = format!("LD_PRELOAD={}", text(&library));
+    let preload = clock_ahead(dir.path());
     let _ = back_up(&node, &target, &[]).expect_code(0);
     let line = ["backup", text(&target), "--keep", "14d", "--json"];
     let ahead = cli_with(&node, &[&preload], &line).expect_code(0).json();

@@ -9,11 +9,11 @@ use annulus_engine::model::WallMicros;
 use annulus_net::client::{Client, Error};
 use annulus_net::wire::Status;
 use annulus_node::commands::{
-    AdminCommand, BackupDetails, ClusterStatus, Command, JournalRequest, JournalStep, NodeRow,
-    NodeState,
+    AdminCommand, AdminRequest, BackupDetails, ClusterStatus, Command, JournalRequest, JournalStep,
+    NodeRow, NodeState,
 };
 use annulus_node::health::{Fault, Outage};
-use annulus_node::internal::LossReport;
+use annulus_node::internal::{ClockReply, LossReport};
 use annulus_node::metadata::upgrade::LEVELS;
 use serde::{Deserialize, Serialize};
 
@@ -135,13 +135,8 @@ impl ClusterInfo {
         })
     }
 
-    /// Values expire by the cluster's clock, not by that of this host.
-    pub(super) async fn time(connector: &Connector) -> Result<WallMicros> {
-        ClusterInfo::now_of(&connector.connect(None).await?).map(WallMicros)
-    }
-
-    /// The cluster's time when the client connected, in microseconds since 2024.
-    pub(super) fn now_of(client: &Client) -> Result<u64> {
+    /// The time of the cluster's timestamps when the client connected, in microseconds since 2024.
+    fn now_of(client: &Client) -> Result<u64> {
         let unknown = || BackupError::Failed("the node did not report its time".to_owned());
         client.welcome().map(|welcome| welcome.wall_us).ok_or_else(unknown)
     }
@@ -150,6 +145,21 @@ impl ClusterInfo {
     pub(super) fn now_us(&self) -> u64 {
         self.wall_us.saturating_add(micros(self.received.elapsed()))
     }
+}
+
+/// The time by which the cluster expires values, whatever the clock of this host shows.
+///
+/// # Errors
+/// If no node replies.
+pub async fn expiry_time(client: &Client) -> std::result::Result<WallMicros, Error> {
+    let command = AdminRequest::Clock;
+    let reported = match client.fetch(command.name(), &command.arguments(), None).await {
+        Ok(reply) => serde_json::from_slice(&reply).ok().map(|it: ClockReply| it.wall_us),
+        // An earlier release lacks the command, and denies unknown commands to most users.
+        Err(Error::Refused { status: Status::UNSUPPORTED | Status::DENIED, .. }) => None,
+        Err(error) => return Err(error),
+    };
+    Ok(WallMicros(reported.or(client.welcome().map(|it| it.wall_us)).unwrap_or(0)))
 }
 
 /// The node with a target and the lowest ID that is up. Nodes that have found a backup in their target come first, so

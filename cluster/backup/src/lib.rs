@@ -151,6 +151,8 @@ use annulus_node::commands::AdminCommand;
 use serde::de::DeserializeOwned;
 
 #[doc(hidden)]
+pub use crate::cluster::expiry_time;
+#[doc(hidden)]
 pub use crate::destination::marker_key as restore_marker_key;
 #[doc(hidden)]
 pub use crate::local::read_blocking;

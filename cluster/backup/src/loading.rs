@@ -11,14 +11,14 @@ use annulus_node::commands::LoadOrder;
 use indicatif::ProgressBar;
 use serde::{Deserialize, Serialize};
 
-use super::cluster::ClusterInfo;
+use super::cluster::expiry_time;
 use super::destination::{self, Destination, Destinations, Item, NAMED_KEYS_MAX, State};
 use super::exactness::Flaws;
 use super::patience::Patience;
 use super::plan::Plan;
 use super::reader::Sources;
 use super::walk::{Walk, Walked};
-use super::{Connector, Result};
+use super::{Connector, Result, backup_error};
 
 /// The result of loading one or more shares.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -84,7 +84,7 @@ impl<'a> Loading<'a> {
     pub(super) async fn walk(&self, sources: &'a Arc<Sources>) -> Result<Walk<'a>> {
         let welcome = self.client.welcome();
         let shards: u32 = welcome.map_or(1, |it| it.nodes.iter().map(|it| it.shard_count).sum());
-        let now = ClusterInfo::time(self.connector).await?;
+        let now = expiry_time(self.client).await.map_err(backup_error)?;
         Ok(Walk::new(sources, now, shards.div_ceil(sources.share.count.into()), self.bar))
     }
 

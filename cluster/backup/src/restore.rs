@@ -17,7 +17,7 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
 
-use super::cluster::ClusterInfo;
+use super::cluster::expiry_time;
 use super::destination::{
     self, Destination, Destinations, Inspection, KeyCounts, State, lacks_data_centre, marker_value,
     occupied_error,
@@ -33,7 +33,7 @@ use super::settings::{self, UnappliedSettings};
 use super::share::Share;
 use super::target::Target;
 use super::walk::Walk;
-use super::{BackupError, Connector, Result, random_number};
+use super::{BackupError, Connector, Result, backup_error, random_number};
 
 /// What was restored.
 #[derive(Clone, Debug, Default)]
@@ -108,7 +108,7 @@ async fn execute_plan(
             tokio::time::sleep(2 * PAUSE_AFTER).await;
         }
         let walk = loading.walk(sources.insert(open(Share::ALL).await?)).await?;
-        check_resumable(connector, &walk, plan, &resumed).await?;
+        check_resumable(&client, &walk, plan, &resumed).await?;
     }
     // Damage that prevents the restore is found here, before anything is written.
     let loaders = match loaders {
@@ -254,7 +254,7 @@ fn with_resume_advice(error: BackupError) -> BackupError {
 
 /// Checks that the namespaces contain nothing but keys and values of the backup.
 async fn check_resumable(
-    connector: &Connector,
+    client: &Client,
     walk: &Walk<'_>,
     plan: &Plan,
     resumed: &Destinations,
@@ -272,7 +272,7 @@ async fn check_resumable(
     };
     walk.all(resumed, compare).await?;
     // Keys may have expired between the count and the comparison.
-    let alive = ClusterInfo::time(connector).await?.as_millis() / 1000 + 2..;
+    let alive = expiry_time(client).await.map_err(backup_error)?.as_millis() / 1000 + 2..;
     let differs = |counts: &RefCell<KeyCounts>| {
         counts.borrow().range(alive.clone()).any(|(_, count)| *count > 0)
     };

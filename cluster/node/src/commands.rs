@@ -11,6 +11,7 @@ mod admin;
 mod attention;
 mod backup;
 pub mod change;
+pub(crate) mod clock;
 mod cluster_status;
 mod compact;
 pub(crate) mod error;

@@ -1,5 +1,6 @@
 //! What the other crates of Annulus need of this one. It is not offered to programs, and may change in any release.
 
+pub use crate::commands::clock::ClockReply;
 pub use crate::commands::loss_report::LossReport;
 pub use crate::lifecycle::*;
 pub use crate::metadata::namespaces::losses::{LOSSES_LEVEL, Loss, LossCause};

@@ -93,6 +93,8 @@ admin_requests! {
 
         /// Returns one row per node.
         Status = "status", changes: false;
+        /// Returns the time by which this node expires values.
+        Clock = "clock", changes: false;
         /// Returns the metrics of this node. The STATS request is this command.
         Stats = "stats", changes: false;
         /// Lists the keys and partitions with the most load on this node.
@@ -317,6 +319,7 @@ mod tests {
         };
         for command in [
             AdminRequest::Status,
+            AdminRequest::Clock,
             AdminRequest::NsTruncate(Named { name: "a".into() }),
             AdminRequest::Compact(CompactRequest { namespace: Some("a".into()) }),
             AdminRequest::CompactStatus,

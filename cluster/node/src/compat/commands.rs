@@ -94,6 +94,9 @@ pub enum AdminCommand {
     /// `map.set`: pauses, resumes or throttles moves, or places the metadata nodes.
     #[doc(hidden)]
     MapSet(crate::metadata::namespaces::TopologyChange),
+    /// `clock`: the time by which the node expires values.
+    #[doc(hidden)]
+    Clock,
     /// `members.stay`: cancels the decommissioning of a node.
     #[doc(hidden)]
     MembersStay(crate::metadata::member_commands::MemberArgs),
@@ -206,7 +209,7 @@ conversions! {
     AdminCommand: Stats NsTruncate(it) RedisFlush(it) RedisCreate(it) Compact(it) CompactStatus MembersJoin(it)
         MembersAddress(it) MembersRejoin(it) MembersPeers MembersRecover(it) Rebalance UserGrant(it) UserRevoke(it)
         UserExport UserImport(it) BackupJournal(it) BackupUpload(it) MapSet(it) MembersStay(it)
-        BackupLoad(it) Slow(it);
+        BackupLoad(it) Slow(it) Clock;
     PeerCommand: AdoptSchema(it) Stopping PlannedStop(it) Location StoredBytes StopBefore(it) AcceptLoss LiveNodes
         RedisOptions RedisScripts(it) WithdrawnStop(it) NodeSlowLog(it) ExtendGrace;
 }

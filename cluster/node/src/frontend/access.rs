@@ -414,8 +414,8 @@ fn check_command(
         )
     };
     match command {
-        // Every client receives this certificate when it connects.
-        AdminRequest::CertCa => Ok(()),
+        // Every client receives this certificate, and a time, when it connects.
+        AdminRequest::CertCa | AdminRequest::Clock => Ok(()),
         // Its reply has only the keys that the user may read.
         AdminRequest::Slow(query) if !query.reset => require(on_cluster(cluster_right::OBSERVE), Permission::Observe),
         AdminRequest::Stats

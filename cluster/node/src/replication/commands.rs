@@ -35,6 +35,7 @@ use futures_channel::oneshot;
 use serde::Serialize;
 
 use crate::commands::change::{MetadataChange, SchemaChange};
+use crate::commands::clock::ClockReply;
 use crate::commands::error::AdminError;
 use crate::commands::loss::check_removal;
 use crate::commands::recovery::RecoveryError;
@@ -95,6 +96,9 @@ impl Commands<'_> {
         let namespaces = |command| base(SchemaChange::Namespaces(command).at(wall));
         let change = match command {
             AdminRequest::Status => return self.gather_status(cx, origin),
+            AdminRequest::Clock => {
+                return reply(cx, origin, to_json(&ClockReply { wall_us: wall.0 }));
+            }
             AdminRequest::Slow(query) => return self.gather_slow_logs(cx, origin, query),
             AdminRequest::Finalize => return self.finalize(cx, origin, deadline),
             AdminRequest::MembersStop(which) => {

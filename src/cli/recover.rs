@@ -21,12 +21,18 @@ use crate::cli::{Cause, Exit, Failure, Outcome, remote};
 /// Attempts while the node cannot tell yet whether the others are lost, and the pause between them.
 const TRIES: u32 = 40;
 const PAUSE: Duration = Duration::from_millis(250);
+const UNRECORDED_WARNING: &str = "warning: the cluster cannot record a loss before its upgrade is finalized, so \
+    retention may delete the earlier backups; restore or copy them first. The rebuild of a damaged node may wait for \
+    `annulus finalize`, which works as soon as you have confirmed this command";
 
 pub(super) fn run(arguments: RecoverArguments) -> Outcome {
     let RecoverArguments { nodes, yes, force, server } = arguments;
     let plan = send(&server, Recover::plan(nodes))?;
     if !plan.is_applied {
         print_to_stderr(&describe(&plan));
+        if plan.schema_epoch.is_none() {
+            print_error(UNRECORDED_WARNING);
+        }
         if plan.requires_force && !force {
             let message =
                 "nothing was changed; to accept this loss, repeat the command with --force";

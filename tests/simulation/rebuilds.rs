@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use annulus_cluster::rebalance::{ClusterMap, MemberState};
 use annulus_engine::model::NamespaceId;
 use annulus_engine::sim::{Fault, Op, Rule};
 use annulus_net::wire::fields::{Level, OperationFlags};
@@ -71,6 +72,11 @@ fn failed_gets(cluster: &mut SimCluster, namespace: NamespaceId) -> usize {
 
 fn pending_losses(cluster: &SimCluster) -> usize {
     cluster.schemas()[0].losses().iter().filter(|it| !it.is_accepted).count()
+}
+
+fn wake_operators(cluster: &mut SimCluster) {
+    cluster.resume_clients();
+    cluster.quiet_clients();
 }
 
 fn accept_loss(cluster: &mut SimCluster) {
@@ -515,6 +521,37 @@ fn rebuild_that_needs_a_damaged_source_waits_for_finalize() {
 }
 
 #[test]
+fn finalize_does_not_wait_for_the_removal_of_a_lost_node() {
+    let options = ClusterOptions {
+        has_cache: false,
+        has_separate_drives: true,
+        spares: 1,
+        finalized: false,
+        older_format: 5,
+        ..options(1, 4, LWW)
+    };
+    let mut cluster = start(&options);
+    write(&mut cluster, 0, 0..KEYS, put(LWW));
+    flush(&mut cluster);
+    cluster.kill(3);
+    cluster.drive(10 * SECOND);
+    wake_operators(&mut cluster);
+    cluster.replace(3);
+    let is_dead = |map: ClusterMap| map.members.iter().any(|it| it.state == MemberState::Dead);
+    wait(&mut cluster, "the removal begins", |it| it.map().is_some_and(is_dead));
+    (0..2).for_each(|node| destroy_tables(&mut cluster, node));
+    (0..2).for_each(|node| cluster.start(node));
+    cluster.drive(20 * SECOND);
+    assert!(cluster.map().is_some_and(is_dead), "the removal waits for the rebuild");
+    cluster.finalize();
+    wait(&mut cluster, "the format version rises", SimCluster::is_finalized);
+    cluster.drive(10 * SECOND);
+    cluster.recover();
+    wait(&mut cluster, "the removal ends", |it| !it.map().is_some_and(is_dead));
+    assert!(!is_damaged(&cluster, 0) && !is_damaged(&cluster, 1));
+}
+
+#[test]
 fn sole_replica_keeps_its_hole_across_a_restart_until_the_loss_is_accepted() {
     for (nodes, namespace) in [(1, LWW), (3, FEW)] {
         let options = ClusterOptions {
@@ -545,6 +582,7 @@ fn damage_of_a_sole_replica_is_a_loss_although_its_partition_is_moving() {
     let mut cluster = start(&options);
     write(&mut cluster, 0, 0..KEYS, put(LWW));
     flush_and_damage(&mut cluster, 0);
+    wake_operators(&mut cluster);
     cluster.join_next();
     wait(&mut cluster, "the loss is recorded", |it| pending_losses(it) == 1);
     cluster.drive(20 * SECOND);
@@ -552,6 +590,7 @@ fn damage_of_a_sole_replica_is_a_loss_although_its_partition_is_moving() {
     accept_loss(&mut cluster);
     wait(&mut cluster, "the damage ends", |it| !is_damaged(it, 0) && pending_losses(it) == 0);
     wait(&mut cluster, "the moves end", |it| it.map().is_some_and(|map| map.is_settled()));
+    assert_eq!(cluster.member_numbers(), [0, 1]);
 }
 
 /// Each partition is first found to be damaged on the other replica too.

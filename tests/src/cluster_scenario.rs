@@ -399,13 +399,17 @@ impl ClusterScenario {
         if self.options.spares == 0 && self.options.replicas_begin == 0 {
             return Ok(());
         }
-        for _ in 0..SETTLING_SECONDS {
+        for seconds in 0..SETTLING_SECONDS {
             if cluster.map().is_none_or(|map| map.is_settled()) {
                 return self.start_all(cluster);
             }
             // Starts nodes that should be running.
             for node in cluster.member_numbers() {
                 cluster.start(node);
+            }
+            // A move waits for the rebuild, which may need the newest format version.
+            if seconds > 2 && !cluster.is_finalized() && !cluster.lasting_damage().is_empty() {
+                cluster.finalize();
             }
             cluster.drive(1_000 * MS);
         }

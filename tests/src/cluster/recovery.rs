@@ -64,6 +64,8 @@ impl SimCluster {
     /// Runs `annulus recover --force` in the background. The nodes refuse it while one of them is down.
     pub fn recover(&mut self) {
         self.note("an operator runs `recover --force`".to_owned());
+        // The command finds the incomplete nodes by their faults.
+        self.monitor_nodes();
         let now = self.now();
         self.recovery.next_look = now.after_nanos(PAUSE_NANOS);
         let index = self.recovery.operator.unwrap_or_else(|| self.add_operator());

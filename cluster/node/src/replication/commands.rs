@@ -21,6 +21,8 @@ mod status;
 mod stop;
 pub(crate) mod stored_bytes;
 
+use std::rc::Rc;
+
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::rebalance::{ClusterMap, MemberState};
 use annulus_cluster::{NodeId, NodeInfo};
@@ -48,7 +50,7 @@ use crate::context::admin::AdminJob;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
 use crate::context::peers::PeerEvent;
-use crate::health::Outage;
+use crate::health::{Outage, is_replaced};
 use crate::metadata::member_commands::MemberArgs;
 use crate::metadata::namespaces::{DEFAULT_NAME, Refusal};
 use crate::replication::commands::recovery::PendingStatus;
@@ -369,11 +371,14 @@ impl Commands<'_> {
     ) {
         let (sender, receiver) = oneshot::channel();
         self.gather_status(cx, Origin::Task(sender));
+        let schema = Rc::clone(&cx.schema);
         cx.spawn(async move {
             let level = match receiver.await {
                 Ok((Status::OK, status)) => serde_json::from_slice::<StatusReply>(&status)
                     .map_err(AdminError::from)
-                    .and_then(|status| {
+                    .and_then(|mut status| {
+                        // Its removal may wait for a rebuild, which waits for the new level.
+                        status.nodes.retain(|row| !is_replaced(&schema, NodeId(row.id)));
                         finalize::agree(&status.nodes).map_err(AdminError::CannotFinalize)
                     }),
                 _ => Err(AdminError::StatusNotCollected),

@@ -156,7 +156,10 @@ pub async fn expiry_time(client: &Client) -> std::result::Result<WallMicros, Err
     let reported = match client.fetch(command.name(), &command.arguments(), None).await {
         Ok(reply) => serde_json::from_slice(&reply).ok().map(|it: ClockReply| it.wall_us),
         // An earlier release lacks the command, and denies unknown commands to most users.
-        Err(Error::Refused { status: Status::UNSUPPORTED | Status::DENIED, .. }) => None,
+        Err(Error::Refused {
+            status: Status::UNSUPPORTED | Status::BAD_REQUEST | Status::DENIED,
+            ..
+        }) => None,
         Err(error) => return Err(error),
     };
     Ok(WallMicros(reported.or(client.welcome().map(|it| it.wall_us)).unwrap_or(0)))

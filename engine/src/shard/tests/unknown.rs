@@ -373,7 +373,7 @@ fn missing_table_counts_as_lost_only_if_that_is_accepted() {
     let mut world = roomy();
     let (_, table) = without_footer(&world);
     assert!(world.disk.remove_file(&table));
-    let error = loss::try_open(&world, OnDamage::Refuse).err().expect("refused").to_string();
+    let error = loss::try_open(&world, OnDamage::Refuse).expect_err("refused").to_string();
     assert!(error.contains("--accept-loss"), "{error}");
     drop(loss::try_open(&world, OnDamage::Accept).expect("opens"));
     let shard = world.crash(1);

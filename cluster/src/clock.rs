@@ -88,6 +88,8 @@ pub struct ClockMonitor {
     /// Since when the wall clock differs from `held`.
     stepped: Option<u64>,
     is_known: bool,
+    /// `held` is the time of the other nodes, and the wall clock has not agreed with it since.
+    is_outvoted: bool,
     /// Another node's clock has agreed with `held` since the start, or there was no other node.
     is_confirmed: bool,
     readings: Vec<PeerReading>,
@@ -110,6 +112,7 @@ impl ClockMonitor {
             begun: host.steady_us,
             stepped: None,
             is_known: false,
+            is_outvoted: false,
             is_confirmed: false,
             readings: Vec::new(),
             dissents: Vec::new(),
@@ -244,7 +247,9 @@ impl ClockMonitor {
         stepped_for: Option<u64>,
     ) -> ClockState {
         let majority = others.min(WORDS_MAX).div_ceil(2) + 1;
-        let is_patient = stepped_for.is_some_and(|time| time < DISAGREEMENT_GRACE_US);
+        self.is_outvoted &= stepped_for.is_some();
+        let is_patient =
+            !self.is_outvoted && stepped_for.is_some_and(|time| time < DISAGREEMENT_GRACE_US);
         if let Some(middle) = self.agreed(own, Some(own), self.stepped, majority) {
             (self.held, self.stepped) = (close_to(own, middle), None);
             self.is_known = true;
@@ -254,6 +259,7 @@ impl ClockMonitor {
             self.readings.iter().find_map(|word| self.agreed(word.offset, None, None, majority));
         if let Some(time) = others_agree {
             let was_right = self.is_known && self.held.abs_diff(time) <= CLOCK_OFFSET_MAX_US;
+            self.is_outvoted |= !was_right;
             self.held = if was_right { close_to(self.held, time) } else { time };
             self.is_known = true;
             return match was_right && is_patient {

@@ -325,3 +325,15 @@ fn dissent_lasts_until_a_later_reading_agrees() {
     world.probe(0, 1);
     assert_eq!(dissent_s(&world), None);
 }
+
+#[test]
+fn outvoted_clock_is_not_reported_as_right_again() {
+    let mut world = World::new(&[0, 0, DAY]);
+    world.probe(2, 0);
+    world.probe(2, 1);
+    for _ in 0..60 {
+        world.assess();
+        assert!(matches!(world.seen[2], ClockState::Off(_)), "{:?}", world.seen);
+        world.now += 50 * MS;
+    }
+}

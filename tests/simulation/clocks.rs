@@ -5,7 +5,7 @@ use annulus_engine::model::Instant;
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_net::wire::status::{Class, Status};
 use annulus_node::internal::SafetyRule;
-use annulus_tests::calls::{CallMix, Target};
+use annulus_tests::calls::{CallMix, PlannedCall, Target};
 use annulus_tests::cluster::{ClusterOptions, LWW, SIBLINGS, SimCluster};
 use annulus_tests::cluster_scenario::ClusterScenario;
 use annulus_tests::scenarios::{assert_mostly_proved, feature_seeds};
@@ -51,6 +51,43 @@ fn scenarios_fail_if_one_clock_decides_ttls() {
             (variant == Variant::Faulty).then_some(SafetyRule::CompareClocks);
         scenario.run()
     });
+}
+
+/// A replica that has purged a value reports it as deleted, which wins over the other replicas.
+#[test]
+fn compaction_keeps_live_values_while_the_clocks_of_a_node_are_ahead() {
+    use crate::regressions::{KEYS, SECOND, options, put, read_keys, start, write};
+    let stored_keys = |namespace, disabled_safety_rule| {
+        let mut cluster =
+            start(&ClusterOptions { disabled_safety_rule, ..options(1, 3, namespace) });
+        write(&mut cluster, 0, 0..KEYS, PlannedCall { ttl_ms: 600_000, ..put(namespace) });
+        for _ in 0..2 {
+            cluster.drive(5 * SECOND);
+            cluster.flush_all();
+        }
+        cluster.drive(SECOND);
+        cluster.network().partition(&[2].into(), 3);
+        cluster.move_clocks(2, HOUR);
+        for _ in 0..3 {
+            cluster.compact_all();
+            cluster.drive(5 * SECOND);
+        }
+        let now = cluster.now();
+        cluster.network().heal(now);
+        cluster.drive(5 * SECOND);
+        cluster.set_clock(2, 0);
+        cluster.drive(5 * SECOND);
+        let mut count = |node, level| {
+            let readings = read_keys(&mut cluster, node, PlannedCall { level, ..put(namespace) });
+            assert_eq!(readings.len(), KEYS as usize);
+            readings.iter().filter(|it| !it.values.is_empty()).count()
+        };
+        count(2, Level::Count(1)).min(count(0, Level::All))
+    };
+    for namespace in [LWW, SIBLINGS] {
+        assert_eq!(stored_keys(namespace, None), KEYS as usize);
+        assert!(stored_keys(namespace, Some(SafetyRule::CompareClocks)) < KEYS as usize);
+    }
 }
 
 /// Three nodes, and clients that call keys of both modes; all nodes reply from the start.

@@ -46,6 +46,11 @@ pub trait Retention {
     fn drops_expired_value(&self, _record: &RecordRef<'_>) -> bool {
         false
     }
+    /// Values that expire after this time are kept, whatever the clock shows.
+    #[doc(hidden)]
+    fn expiry_limit(&self) -> WallMicros {
+        WallMicros(u64::MAX)
+    }
 }
 
 /// Nothing was dropped, and every dead record may be purged: a shard without replicas.

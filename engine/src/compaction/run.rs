@@ -507,7 +507,8 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
     /// Records that had expired by this time may be purged. Replicas must drop an expired record at
     /// the same time, within the accuracy of their clocks.
     pub(crate) fn expiry_horizon(&self) -> WallMicros {
-        WallMicros(self.runtime.wall().0.saturating_sub(CLOCK_OFFSET_MAX_US))
+        let by_clock = WallMicros(self.runtime.wall().0.saturating_sub(CLOCK_OFFSET_MAX_US));
+        by_clock.min(self.retention.expiry_limit())
     }
 
     fn open_output(&self, step: &Step, overlap: &Overlap) -> Output<D> {

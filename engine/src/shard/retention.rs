@@ -90,6 +90,8 @@ pub(crate) struct RetentionRules {
     /// Sorted: the namespaces whose values are purged only if they have expired by `kept_after`.
     keeping_values: RefCell<Vec<NamespaceId>>,
     kept_after: Cell<WallMicros>,
+    /// See [`Shard::limit_expiry`].
+    expiry_limit: Cell<Option<WallMicros>>,
     /// The ranges with unreadable records. A replica purges nothing there.
     pub(super) unknown: RefCell<Ranges>,
 }
@@ -110,6 +112,13 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         list.extend(namespaces);
         list.sort_unstable();
         rules.expired_by.set(now);
+    }
+
+    /// Makes compactions keep all values that expire after `time`. Other replicas take a purged value for a deleted one,
+    /// so one clock must not decide that time. With `None`, only this shard's clock counts.
+    #[doc(hidden)]
+    pub fn limit_expiry(&self, time: Option<WallMicros>) {
+        self.state.keep.expiry_limit.set(time);
     }
 
     /// Makes compactions keep the values of these namespaces that expire after `time`, whatever the clock shows.
@@ -145,6 +154,7 @@ impl RetentionRules {
             expired_by,
             keeping_values,
             kept_after,
+            expiry_limit: Cell::default(),
             unknown: RefCell::default(),
         }
     }
@@ -176,6 +186,7 @@ impl RetentionRules {
         self.namespaces.borrow_mut().clone_from(&other.namespaces.borrow());
         self.horizons.borrow_mut().clone_from(&other.horizons.borrow());
         self.keeping_values.borrow_mut().clone_from(&other.keeping_values.borrow());
+        self.expiry_limit.set(other.expiry_limit.get());
     }
 
     /// Sets a floor: every write at or below `floor` that will ever exist was visible as of
@@ -270,6 +281,10 @@ impl Retention for RetentionRules {
         record.is_expired(self.expired_by.get())
             && !self.keeps_expired_value(record)
             && self.dropping_values.borrow().binary_search(&record.namespace).is_ok()
+    }
+
+    fn expiry_limit(&self) -> WallMicros {
+        self.expiry_limit.get().unwrap_or(WallMicros(u64::MAX))
     }
 
     fn is_purgeable(&self, record: &RecordRef<'_>, released: Lsn) -> bool {

@@ -1,7 +1,7 @@
-//! What this shard knows about the clocks that decide linearizable expiries, and the time up to which those are final.
+//! What this shard knows about the clocks that decide expiries, and the times up to which those are final.
 //!
-//! Invariant: compaction keeps every linearizable value that expires after that time, because a missing record is reported
-//! without a ballot. `annulus_cluster::linearizable::expiry` explains the rules.
+//! Invariant: compaction removes no value by this node's clock alone. It keeps a linearizable value for longer, because a
+//! missing record is reported without a ballot. `annulus_cluster::linearizable::expiry` explains those rules.
 
 use annulus_cluster::anti_entropy::Tracking;
 use annulus_cluster::internal::ClockRange;
@@ -18,6 +18,8 @@ use crate::metadata::namespaces::Mode;
 const PERIOD_US: u64 = 10_000_000;
 /// The same for a single node, which need not allow for other clocks.
 const SINGLE_PERIOD_US: u64 = 250_000;
+/// The period of the confirmed time. Within two periods, the probes of a node reveal that its clocks have jumped.
+const CONFIRMATION_PERIOD_US: u64 = 2_000_000;
 /// The format version from which on promises carry the clock of their replica.
 const PROMISE_CLOCK_LEVEL: u16 = 6;
 
@@ -61,6 +63,24 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         self.runtime.node_clock()?.dissent_us()
     }
 
+    fn is_clock_undisputed(&self) -> bool {
+        !self.expiry_view().is_clock_unchecked && self.dissent_us().is_none()
+    }
+
+    /// Limits compaction to a time that this node's clock has shown before most members sent further heartbeats, without
+    /// any of them contradicting it. Their timestamps alone prove nothing, because those follow a clock that was ahead.
+    pub(crate) fn advance_confirmed_time(&mut self, tracking: &Tracking) {
+        if self.network.topology.is_alone() || !self.services.obeys(SafetyRule::CompareClocks) {
+            return self.store.limit_expiry(None);
+        }
+        let (moment, last) = (self.moment(), self.store.clock_last());
+        let is_undisputed = self.is_clock_undisputed();
+        self.confirmed_time.advance(moment, last, CONFIRMATION_PERIOD_US, |time| {
+            is_undisputed && tracking.majority_clock() >= time
+        });
+        self.store.limit_expiry(Some(self.confirmed_time.time()));
+    }
+
     /// Call it before purge floors are set, because they may cover the values of a new namespace.
     pub(crate) fn advance_expiry_horizon(&mut self, tracking: &Tracking) {
         let linearizable = self.schema.iter().filter(|it| it.mode == Mode::Linearizable);
@@ -74,7 +94,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             horizon.advance(moment, last, SINGLE_PERIOD_US, |time| {
                 self.store.complete_up_to(self.wall) >= time
             });
-        } else if !self.expiry_view().is_clock_unchecked && self.dissent_us().is_none() {
+        } else if self.is_clock_undisputed() {
             horizon.advance(moment, last, PERIOD_US, |time| {
                 let mut held = topology.partitions().filter(|it| tracking.is_holder(*it));
                 held.all(|partition| self.as_of(tracking, partition) >= time)

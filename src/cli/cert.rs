@@ -7,7 +7,7 @@ use std::io::Write as _;
 
 use annulus_net::hex;
 use annulus_node::commands::{AdminRequest, CertRotate, NodeRow, NodeState, StatusReply};
-use annulus_node::metadata::upgrade::USERS_LEVEL;
+use annulus_node::internal::Feature;
 use serde_json::Value;
 
 use crate::cli::arguments::{CertArguments, CertCommand, CertRotateArguments};
@@ -119,7 +119,7 @@ fn warnings(revoke: bool, previous: Option<&str>, nodes: &[NodeRow]) -> Vec<Stri
             (true, true) if node.state() == NodeState::Joining => {
                 "is joining and will receive the new secret; stop it first if you did not invite it"
             }
-            (true, false) if node.level.is_some_and(|level| level <= USERS_LEVEL) => {
+            (true, false) if node.level.is_some_and(|level| level <= Feature::Users.level()) => {
                 "runs an older version, which locks out OpenSSL clients that trust the current CA; \
                  upgrade it first"
             }

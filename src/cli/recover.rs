@@ -11,7 +11,8 @@ use annulus_backup::nodes::name_nodes;
 use annulus_node::commands::recovery::{NamespaceLoss, Recover, RecoveryPlan};
 use annulus_node::commands::{AdminRequest, ClusterStatus};
 use annulus_node::health::Fault;
-use annulus_node::internal::{LOSSES_LEVEL, LossCause};
+use annulus_node::internal::Feature;
+use annulus_node::internal::LossCause;
 
 use crate::cli::arguments::{RecoverArguments, Server};
 use crate::cli::output::{Output, confirm, finish, print_error, print_to_stderr};
@@ -57,7 +58,7 @@ pub(super) fn run(arguments: RecoverArguments) -> Outcome {
             let faults = status.details.get(node).map(|it| it.faults).unwrap_or_default();
             faults.contains(Fault::Damaged) && faults.stores_data()
         };
-        status.reply.level >= LOSSES_LEVEL && plan.incomplete.iter().any(is_damaged)
+        status.reply.level >= Feature::Losses.level() && plan.incomplete.iter().any(is_damaged)
     };
     let further_loss = RefCell::new(None);
     let is_done = |status: &ClusterStatus| {

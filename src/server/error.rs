@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use annulus_cluster::NodeId;
+use annulus_node::internal::Feature;
 use annulus_node::metadata::authority::AuthorityError;
-use annulus_node::metadata::upgrade::MIXED_SHARDS_LEVEL;
 
 use crate::loopback::LoopbackError;
 use crate::tls::security::TlsError;
@@ -302,8 +302,9 @@ pub(crate) enum JoinError {
     #[error("the node sent no HELLO reply")]
     NoHello,
     #[error(
-        "its nodes have {0} shards each, and another number requires format version {MIXED_SHARDS_LEVEL}; run \
-         `annulus finalize` once every node runs this version, or start this node with --shards {0}"
+        "its nodes have {0} shards each, and another number requires format version {required}; run \
+         `annulus finalize` once every node runs this version, or start this node with --shards {0}",
+        required = Feature::MixedShards.level()
     )]
     ShardCount(u32),
     #[error("invalid JSON: {0}")]

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use annulus_node::commands::JournalStep;
+use annulus_node::internal::Feature;
 use futures_util::future::LocalBoxFuture;
 use futures_util::future::join_all;
 use indicatif::ProgressBar;
@@ -43,8 +44,6 @@ const DISAPPEARED: &str =
     "the last documents of the archive have disappeared; starting a new archive";
 /// Steps between two deletions of obsolete stops.
 const STEPS_PER_SWEEP: u64 = 30;
-/// The format version of the first release that reads backups and archives with journals.
-pub(super) const JOURNALS_LEVEL: u16 = 3;
 
 /// The end of the archive's last gap.
 #[derive(Clone, PartialEq, Eq)]
@@ -92,7 +91,7 @@ async fn store_next(
     let head = heads::of_archive(target, &cluster.id).await?;
     let last_entry = find_last(target, cluster.now_us()).await?;
     let mut last = load_own(target, last_entry.as_ref(), &cluster.id).await?;
-    if last.is_none() && cluster.level < JOURNALS_LEVEL {
+    if last.is_none() && cluster.level < Feature::BackupJournals.level() {
         return Err(BackupError::Failed(
             "the archive cannot start, because the previous release could not restore it after a rollback; run \
              `annulus finalize`"

@@ -106,3 +106,8 @@ mod tests {
         assert_eq!(refusal_of("too many changes of namespaces"), None);
     }
 }
+
+impl crate::reply::Offer {
+    /// The format version from which a node may send `Partial`.
+    pub const PARTIAL_LEVEL: u16 = annulus_node::internal::Feature::PartialOffers.level();
+}

@@ -15,9 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::history::StoredNamespace;
 use super::interval::{Gap, Interval, Position};
 
-/// The format version of the first release that reads incomplete backups.
-pub(super) const INCOMPLETE_LEVEL: u16 = 4;
-
 /// The namespaces that a backup must be complete for. Otherwise it is refused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Required {

@@ -8,13 +8,14 @@ use std::time::{Duration, SystemTime};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_node::commands::{Command, RepairQuery};
+use annulus_node::internal::Feature;
 use futures_util::future::{LocalBoxFuture, join_all};
 use indicatif::ProgressBar;
 use serde_json::Value;
 
 use super::catalog::{Catalog, Listing, Summary};
 use super::cluster::{ClusterInfo, short_id};
-use super::completeness::{INCOMPLETE_LEVEL, Required};
+use super::completeness::Required;
 use super::copy::Copying;
 use super::coverage::MissingShards;
 use super::lock::Lock;
@@ -106,7 +107,7 @@ async fn back_up(
             .tables
             .replace(partial.into_iter().filter(|it| known.contains_key(&it.object)).collect());
         let format = choose_format(target, &cluster).await?;
-        let required = match cluster.level < INCOMPLETE_LEVEL {
+        let required = match cluster.level < Feature::IncompleteBackups.level() {
             true => Required::AllNamespaces,
             false => options.required,
         };
@@ -288,7 +289,7 @@ async fn known_tables(
 /// Until an upgrade is finalized, the cluster may return to a release that reads only the earlier format.
 /// An archive can continue only the current format, so one that already exists takes precedence.
 async fn choose_format(target: &Target, cluster: &ClusterInfo) -> Result<Format> {
-    let may_roll_back = cluster.level < archive::JOURNALS_LEVEL;
+    let may_roll_back = cluster.level < Feature::BackupJournals.level();
     let is_legacy = may_roll_back && !archive::exists(target, cluster).await?;
     Ok(if is_legacy { Format::Legacy } else { Format::Current })
 }

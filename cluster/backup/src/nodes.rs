@@ -13,6 +13,7 @@ use annulus_node::commands::{
     StatusReply,
 };
 use annulus_node::health::Fault;
+use annulus_node::internal::Feature;
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 
@@ -117,7 +118,7 @@ impl DiskFaults {
         let Ok(status) = status else { return found };
         for (id, node) in &status.details {
             let has = |fault: &Fault| faults.contains(fault) && node.faults.contains(*fault);
-            let is_partial = status.reply.level >= Offer::PARTIAL_LEVEL
+            let is_partial = status.reply.level >= Feature::PartialOffers.level()
                 && node.drives.iter().any(|it| !it.has_failed)
                 && !has(&Fault::DiskFull)
                 && (!has(&Fault::Damaged) || has(&Fault::DiskFailed));

@@ -19,11 +19,6 @@ pub enum Offer {
     },
 }
 
-impl Offer {
-    /// The format version from which a node may send `Partial`.
-    pub const PARTIAL_LEVEL: u16 = 4;
-}
-
 /// The files that a node has ready, and what is needed to read them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -3,4 +3,5 @@
 pub use crate::commands::clock::ClockReply;
 pub use crate::commands::loss_report::LossReport;
 pub use crate::lifecycle::*;
-pub use crate::metadata::namespaces::losses::{LOSSES_LEVEL, Loss, LossCause};
+pub use crate::metadata::namespaces::losses::{Loss, LossCause};
+pub use crate::metadata::upgrade::feature::Feature;

@@ -9,7 +9,7 @@ mod observation;
 mod readiness;
 mod replacement;
 
-pub use breakdown::{BREAKDOWN_LEVEL, RebuildTimer, can_rebuild};
+pub use breakdown::{RebuildTimer, can_rebuild};
 pub use lineage::{Lineage, Provenance, ShardDirectory};
 pub use observation::{DriveObservation, Observation, Phase, ShardObservation};
 pub use readiness::{ClusterObservation, Readiness, Unready, Waits};

@@ -11,6 +11,7 @@ use annulus_backup::reply::{Collected, CollectedShard, Offer};
 use annulus_engine::driver::{RingDisk, ShardRuntime};
 use annulus_engine::shard::JournalFile;
 use annulus_node::commands::{BackupFile, JOURNAL_DIR};
+use annulus_node::internal::Feature;
 
 use crate::backup::snapshots::list_snapshot;
 use crate::node::Node;
@@ -34,7 +35,7 @@ struct ShardFiles {
 pub(super) fn may_be_partial(node: &Node) -> bool {
     node.drive_statuses().len() > 1
         && node.tolerates_failed_drives()
-        && node.schema().level() >= Offer::PARTIAL_LEVEL
+        && node.schema().has(Feature::PartialOffers)
 }
 
 impl Collection {

@@ -5,10 +5,10 @@ use annulus_cluster::linearizable::value::SINGLE_NODE;
 use annulus_cluster::rebalance::{ClusterMap, MemberLocation};
 use annulus_config::cluster_key::random_bytes;
 use annulus_engine::model::OriginId;
+use annulus_node::internal::Feature;
 use annulus_node::metadata::members::Members;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::secret::ClusterSecret;
-use annulus_node::metadata::upgrade;
 
 use crate::error::NodeError;
 use crate::node::Node;
@@ -80,7 +80,7 @@ pub(crate) fn bootstrap_single_node(
     let members = Members::resolve(std::slice::from_ref(&name), node.peer_address(), Some(&name))?;
     let nodes = initial_members(node, &members);
     let mut map = ClusterMap::found(cluster, schema.origin(), partition_bits, nodes);
-    if schema.level() >= upgrade::PLACEMENT_LEVEL {
+    if schema.has(Feature::SecondPlacement) {
         let shard_count = node.config().shard_count(None);
         map = map.with_newest_placement(&[(members.own(), shard_count)].into());
     }

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use annulus_engine::model::OriginId;
 use annulus_net::client::{Access, BlockingClient, ClientOptions};
+use annulus_node::internal::Feature;
 use annulus_node::metadata::member_commands::{JOIN, Join, Joined, PEERS, REJOIN};
 use annulus_node::metadata::members::weight_of;
 use annulus_node::metadata::namespaces::{self, Schema};
-use annulus_node::metadata::upgrade::MIXED_SHARDS_LEVEL;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
@@ -64,7 +64,7 @@ pub(super) fn join(
         let levels = config.levels();
         // Earlier releases replicate only between shards of the same number. The member refuses the join
         // while one of them could be in the cluster.
-        let needed = if shards == theirs { 0 } else { MIXED_SHARDS_LEVEL };
+        let needed = if shards == theirs { 0 } else { Feature::MixedShards.level() };
         let join = Join {
             peer: peer.clone(),
             dc: config.dc.clone(),

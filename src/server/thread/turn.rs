@@ -17,8 +17,8 @@ use annulus_engine::runtime::{Class, Runtime, named, run_as};
 use annulus_net::driver::{ConnId, Connections, Event, ListenerKind, MeshPort, Sockets};
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
 use annulus_node::health::Outage;
+use annulus_node::internal::Feature;
 use annulus_node::metadata::namespaces::Schema;
-use annulus_node::metadata::upgrade::PACK_LEVEL;
 use annulus_node::metrics::ShardSnapshot;
 use annulus_node::{ConnectionKey, Message, NoLinks, Peers, ShardServer, Verdict, Wires};
 
@@ -235,7 +235,7 @@ impl Served {
             let no_links = &mut NoLinks;
             worked |= server.turn(&mut SocketWires(connections), &mut MeshPeers(port), no_links);
         } else {
-            peers.links.set_packing(self.schema.level() >= PACK_LEVEL);
+            peers.links.set_packing(self.schema.has(Feature::PackedFrames));
             peers.links.set_log_end(server.shard().durable().0);
             for change in peers.links.take_changes() {
                 let shard = server.shard().identity().shard;

@@ -31,6 +31,7 @@ use crate::metadata::namespaces::losses::Loss;
 use crate::metadata::namespaces::{Refusal, Schema, TopologyChange};
 use crate::metadata::secret::ClusterSecret;
 use crate::metadata::upgrade;
+use crate::metadata::upgrade::Feature;
 
 /// Longest name of a data centre or rack, in bytes.
 const TEXT_SIZE_MAX: usize = 64;
@@ -189,7 +190,7 @@ impl MetadataChange {
             MetadataChange::Namespace(change, now) => {
                 change.complete(apply_base(&change.base(), schema)?, *now)
             }
-            MetadataChange::Flush(names) if schema.level() < upgrade::TRUNCATE_LEVEL => {
+            MetadataChange::Flush(names) if !schema.has(Feature::Truncation) => {
                 changed.recreate(names).map(|()| emptied(names, changed))
             }
             MetadataChange::Truncate(names) | MetadataChange::Flush(names) => {
@@ -224,11 +225,11 @@ pub(crate) fn rebalance(
     schema: &Schema,
 ) -> Result<NsOutcome, Refusal> {
     let refused = |why: String| Refusal::State(format!("cannot rebalance: {why}"));
-    if schema.level() < upgrade::PLACEMENT_LEVEL {
+    if !schema.has(Feature::SecondPlacement) {
         return Err(refused(format!(
             "the new placement requires format version {}, and the cluster has version {}; run \
              `annulus finalize` once every node runs this version",
-            upgrade::PLACEMENT_LEVEL,
+            Feature::SecondPlacement.level(),
             schema.level()
         )));
     }
@@ -277,11 +278,11 @@ fn address(text: &str, level: u16) -> Result<(), Refusal> {
             "invalid address `{text}`: expected 1 to {ADDRESS_SIZE_MAX} characters without whitespace"
         )));
     }
-    if text.len() > usize::from(u8::MAX) && level < upgrade::LONG_ADDRESS_LEVEL {
+    if text.len() > usize::from(u8::MAX) && level < Feature::LongAddresses.level() {
         return Err(Refusal::State(format!(
             "an address of more than 255 characters requires format version {}; use a shorter name, or run \
              `annulus finalize` once every node runs this version",
-            upgrade::LONG_ADDRESS_LEVEL
+            Feature::LongAddresses.level()
         )));
     }
     Ok(())

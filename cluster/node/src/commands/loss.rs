@@ -124,13 +124,13 @@ mod tests {
     use crate::commands::loss_report::LossReport;
     use crate::metadata::compression::Compression;
     use crate::metadata::namespaces::Settings;
-    use crate::metadata::namespaces::losses::LOSSES_LEVEL;
+    use crate::metadata::upgrade::Feature;
 
     #[test]
     fn forced_removal_records_a_loss_where_it_takes_a_majority() {
         let map = ClusterMap::found(7, 1, 9, (1..=5).map(crate::metadata::test_node).collect());
         let mut schema = Schema::new(Compression::Lz4).founded(map);
-        schema.raise(LOSSES_LEVEL);
+        schema.raise(Feature::Losses.level());
         let single = Settings { n: Some(1), ..Settings::default() };
         schema.create("single", &single, Compression::Lz4).unwrap();
         let mut remove = |node| {

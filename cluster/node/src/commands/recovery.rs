@@ -18,10 +18,11 @@ use crate::commands::loss_report::LossReport;
 use crate::commands::{ClusterStatus, NodeRow, NodeState, NsOutcome, loss};
 use crate::health::Fault;
 use crate::metadata::member_commands::Join;
-use crate::metadata::namespaces::losses::{LOSSES_LEVEL, Loss, LossCause};
+use crate::metadata::namespaces::losses::{Loss, LossCause};
 use crate::metadata::namespaces::{
     Mode, Namespace, Refusal, Schema, TopologySettings, renew_feeds, renew_feeds_after_removal,
 };
+use crate::metadata::upgrade::Feature;
 
 /// How to add a node. The status does not show whether the cluster is named.
 pub(super) const ADD_NODE: &str =
@@ -479,7 +480,7 @@ impl Recover {
             incomplete: incomplete.into_iter().collect(),
             requires_force,
             losses,
-            schema_epoch: (schema.level() >= LOSSES_LEVEL)
+            schema_epoch: (schema.has(Feature::Losses))
                 .then(|| self.schema_epoch.unwrap_or(schema.epoch())),
             removal: None,
         };

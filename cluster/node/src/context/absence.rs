@@ -10,9 +10,7 @@ use annulus_net::wire::fields::OperationFlags;
 use crate::context::Context;
 use crate::context::reply::ReadKey;
 use crate::metadata::namespaces::{Mode, Namespace};
-
-/// The format version from which on reads report purged deletions, and all nodes evaluate conditions with `Dot::ABSENT`.
-pub(crate) const ABSENCE_LEVEL: u16 = 4;
+use crate::metadata::upgrade::Feature;
 
 impl ReadKey {
     /// For a read of which this shard is a replica.
@@ -40,6 +38,6 @@ fn reported_purge<D: Disk, R: Runtime>(
 ) -> Timestamp {
     let is_database = |it: &Namespace| it.name.starts_with("redis-") && it.mode != Mode::Siblings;
     let is_reported =
-        cx.schema.level() >= ABSENCE_LEVEL && cx.schema.get(namespace).is_some_and(is_database);
+        cx.schema.has(Feature::Absence) && cx.schema.get(namespace).is_some_and(is_database);
     if is_reported { cx.store.purged_up_to(token) } else { Timestamp::ZERO }
 }

@@ -18,9 +18,8 @@ use annulus_net::wire::status::Status;
 use crate::context::Context;
 use crate::context::local::ClientWrite;
 use crate::metadata::namespaces::Mode;
+use crate::metadata::upgrade::Feature;
 
-/// The format version from which on all nodes know the flags of hedged writes, and read stored refusals.
-const HEDGE_LEVEL: u16 = 5;
 /// How far a client may advance the shard's clock. Other nodes must still accept its timestamps.
 const FLOOR_AHEAD_US_MAX: u64 = CLOCK_OFFSET_MAX_US / 4 * 3;
 
@@ -28,7 +27,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     /// Whether a write may be sent to a second node because the first one is late.
     #[inline]
     pub(crate) fn may_hedge(&self) -> bool {
-        self.schema.level() >= HEDGE_LEVEL
+        self.schema.has(Feature::HedgedWrites)
     }
 
     /// Reports that to the clients that send HELLO from now on.

@@ -13,6 +13,7 @@ use annulus_engine::runtime::Runtime;
 use crate::context::Context;
 use crate::lifecycle::SafetyRule;
 use crate::metadata::namespaces::Mode;
+use crate::metadata::upgrade::Feature;
 
 /// The period of the horizon in microseconds: 20 times the clock offset at which a node refuses writes.
 const PERIOD_US: u64 = 10_000_000;
@@ -20,8 +21,6 @@ const PERIOD_US: u64 = 10_000_000;
 const SINGLE_PERIOD_US: u64 = 250_000;
 /// The period of the confirmed time. Within two periods, the probes of a node reveal that its clocks have jumped.
 const CONFIRMATION_PERIOD_US: u64 = 2_000_000;
-/// The format version from which on promises carry the clock of their replica.
-const PROMISE_CLOCK_LEVEL: u16 = 6;
 
 impl<D: Disk, R: Runtime> Context<D, R> {
     /// Applies only to records that are read after this call.
@@ -40,7 +39,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     /// The clock that this replica sends with a promise.
     #[inline]
     pub(crate) fn clock_for_promise(&self) -> Option<WallMicros> {
-        (self.schema.level() >= PROMISE_CLOCK_LEVEL).then_some(self.wall)
+        self.schema.has(Feature::PromiseClocks).then_some(self.wall)
     }
 
     /// The clock of a replica that has sent this one with its promise. If it has sent none, only a dissent is known.

@@ -15,9 +15,7 @@ use crate::health::{Fault, Faults, NodeCondition, Reach, is_replaced};
 use crate::lifecycle::observation::{Observation, Phase};
 use crate::lifecycle::readiness::ClusterObservation;
 use crate::metadata::namespaces::Schema;
-
-/// The format version from which on nodes start without failed drives, and broken shards are replaced automatically.
-pub const BREAKDOWN_LEVEL: u16 = 5;
+use crate::metadata::upgrade::Feature;
 
 /// Measures for how long the same shards have had failed drives.
 #[derive(Debug, Default)]
@@ -69,13 +67,13 @@ pub fn can_rebuild(node: &Observation, schema: &Schema) -> bool {
     !node.failed_shards().is_empty()
         && node.tolerates_failed_drives()
         && !node.faults().iter().any(is_obstacle)
-        && schema.level() >= BREAKDOWN_LEVEL
+        && schema.has(Feature::Breakdowns)
         && schema.iter().all(|it| it.n > 1)
 }
 
 /// Whether a member with these faults counts as down for automatic removal.
 pub(crate) fn counts_as_down(faults: Faults, schema: &Schema) -> bool {
-    schema.level() >= BREAKDOWN_LEVEL
+    schema.has(Feature::Breakdowns)
         && faults.breakdown().is_some()
         && !faults.contains(Fault::RebuildPending)
 }

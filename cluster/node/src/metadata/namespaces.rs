@@ -42,7 +42,8 @@ pub use crate::metadata::namespaces::settings::{Availability, Mode, Namespace, S
 use crate::metadata::namespaces::settings::{changed, check_name, fresh};
 pub use crate::metadata::namespaces::topology::{TopologyChange, TopologySettings};
 use crate::metadata::secret::ClusterSecret;
-use crate::metadata::upgrade::{LEVELS, QUOTA_LEVEL, TRUNCATE_LEVEL, USERS_LEVEL};
+use crate::metadata::upgrade::Feature;
+use crate::metadata::upgrade::LEVELS;
 use crate::metadata::users::{Rights, SecretHash, StoredSecret, USERS_MAX, User};
 
 /// The file, in the data directory.
@@ -197,17 +198,18 @@ impl Schema {
     /// Whether the cluster is to have a secret, and has none.
     #[must_use]
     pub fn lacks_secret(&self) -> bool {
-        self.level >= USERS_LEVEL && self.secrets.is_empty()
+        self.has(Feature::Users) && self.secrets.is_empty()
     }
 
     fn check_level(&self, what: &str) -> Result<(), Refusal> {
-        if self.level >= USERS_LEVEL {
+        if self.has(Feature::Users) {
             return Ok(());
         }
         Err(Refusal::State(format!(
-            "{what} level {USERS_LEVEL} of the cluster's formats, and it is at {}: run `annulus finalize` once \
+            "{what} level {required} of the cluster's formats, and it is at {}: run `annulus finalize` once \
              every node has this version",
-            self.level
+            self.level,
+            required = Feature::Users.level()
         )))
     }
 
@@ -241,6 +243,14 @@ impl Schema {
     #[must_use]
     pub fn level(&self) -> u16 {
         self.level
+    }
+
+    /// Whether the cluster is finalized at a level with this feature.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn has(&self, feature: Feature) -> bool {
+        self.level >= feature.level()
     }
 
     /// Raises the level, which never decreases.
@@ -501,11 +511,12 @@ impl Schema {
             let new = old.with(settings);
             quotas.extend((!new.is_unlimited()).then(|| (name.to_owned(), new)));
         }
-        if self.level < QUOTA_LEVEL && !quotas.is_empty() {
+        if !self.has(Feature::Quotas) && !quotas.is_empty() {
             return Err(Refusal::State(format!(
-                "cannot set a quota: quotas require format version {QUOTA_LEVEL}, and the cluster has version {}; \
+                "cannot set a quota: quotas require format version {required}, and the cluster has version {}; \
                  run `annulus finalize` once every node runs this version",
-                self.level
+                self.level,
+                required = Feature::Quotas.level()
             )));
         }
         self.quotas = quotas;
@@ -544,11 +555,12 @@ impl Schema {
     /// # Errors
     /// [`Refusal`]; nothing changed.
     pub fn truncate(&mut self, names: &str) -> Result<(), Refusal> {
-        if self.level < TRUNCATE_LEVEL {
+        if !self.has(Feature::Truncation) {
             return Err(Refusal::State(format!(
-                "cannot truncate a namespace: that needs level {TRUNCATE_LEVEL} of the cluster's formats, and the \
+                "cannot truncate a namespace: that needs level {required} of the cluster's formats, and the \
                  cluster is at level {}; run `annulus finalize` once every node has this version",
-                self.level
+                self.level,
+                required = Feature::Truncation.level()
             )));
         }
         let mut next = self.clone();

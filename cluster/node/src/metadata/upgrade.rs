@@ -10,48 +10,41 @@
 //! Invariant: the level never decreases, and is raised only to one that every member reports to support.
 //! Pure; the register applies it (`replication/commands.rs`).
 
+pub(crate) mod feature;
+
 use annulus_net::wire::Versions;
 
-/// The levels that this build supports.
-///
-/// | level | adds |
-/// | --- | --- |
-/// | 1 | everything of the first release |
-/// | 2 | users and their rights in the schema, and the cluster's secrets |
-/// | 3 | truncated namespaces, whose earlier IDs are in the schema; one progress report per node; `Settings` without a schema; joins with any shard count; placement version 2; peer addresses longer than 255 bytes; quotas; exclusive placement groups; ordered items; change feeds |
-/// | 4 | deadlines in forwarded writes; forced removals and topology settings in the schema; the start of a full copy in its cursor; tombstone sizes in quota reports; conditions on absent Redis keys; whole Redis transactions; handovers at clean stops; batches of writes and reads; several peer messages in one frame; schema deltas; bundled heartbeats |
-/// | 5 | block entries in version vectors; the first sequence of a data directory in announcements; feeds of linearizable namespaces |
-/// | 6 | rebuilds from damaged replicas; recorded losses in the schema; clocks in the promises for linearizable keys |
+pub(crate) use self::feature::Feature;
+
+/// The levels that this build supports. `upgrade/feature.rs` lists what each level adds.
 pub const LEVELS: Versions = Versions { lowest: 1, highest: 6 };
 /// The level from which on there may be users, and the cluster has a secret.
-pub const USERS_LEVEL: u16 = 2;
+pub const USERS_LEVEL: u16 = Feature::Users.level();
 /// The level from which on namespaces can be truncated.
-pub const TRUNCATE_LEVEL: u16 = 3;
+pub const TRUNCATE_LEVEL: u16 = Feature::Truncation.level();
 /// The level from which on a node sends one report about moving partitions for all its shards.
-pub const NODE_REPORTS_LEVEL: u16 = 3;
+pub const NODE_REPORTS_LEVEL: u16 = Feature::NodeReports.level();
 /// The level from which on a `Settings` message may contain the schema epoch without the schema.
-pub const SCHEMA_NOTICE_LEVEL: u16 = 3;
+pub const SCHEMA_NOTICE_LEVEL: u16 = Feature::SchemaNotices.level();
 /// The level from which on a node may join with another number of shards than the members have.
-pub const MIXED_SHARDS_LEVEL: u16 = 3;
+pub const MIXED_SHARDS_LEVEL: u16 = Feature::MixedShards.level();
 /// The level from which on layouts may have placement version 2.
-pub const PLACEMENT_LEVEL: u16 = 3;
+pub const PLACEMENT_LEVEL: u16 = Feature::SecondPlacement.level();
 /// The level from which on a peer address may be longer than 255 bytes.
-pub const LONG_ADDRESS_LEVEL: u16 = 3;
+pub const LONG_ADDRESS_LEVEL: u16 = Feature::LongAddresses.level();
 /// The level from which on namespaces may have quotas.
-pub const QUOTA_LEVEL: u16 = 3;
+pub const QUOTA_LEVEL: u16 = Feature::Quotas.level();
 /// The level from which on a request to stop another node expires.
-pub const EXPIRING_STOP_LEVEL: u16 = 3;
+pub const EXPIRING_STOP_LEVEL: u16 = Feature::ExpiringStops.level();
 /// The level from which on namespaces may have change feeds.
-pub const FEED_LEVEL: u16 = 3;
-/// The same for linearizable namespaces. From it on, nodes also answer the queries of their feeds and watches.
-pub(crate) const LINEARIZABLE_FEED_LEVEL: u16 = 5;
+pub const FEED_LEVEL: u16 = Feature::Feeds.level();
 /// The level from which on namespaces may have ordered items.
-pub const ITEMS_LEVEL: u16 = 3;
+pub const ITEMS_LEVEL: u16 = Feature::Items.level();
 /// The level from which on a namespace may have an exclusive placement group.
-pub const SEPARATE_GROUPS_LEVEL: u16 = 3;
+pub const SEPARATE_GROUPS_LEVEL: u16 = Feature::SeparateGroups.level();
 /// The level from which on a frame between nodes may contain several messages.
 #[doc(hidden)]
-pub const PACK_LEVEL: u16 = 4;
+pub const PACK_LEVEL: u16 = Feature::PackedFrames.level();
 
 /// Checks whether a node that supports these levels can work at this one.
 ///

@@ -21,6 +21,7 @@ use crate::context::links::Lane;
 use crate::context::view::View;
 use crate::context::{Context, Network};
 use crate::lifecycle::SafetyRule;
+use crate::metadata::upgrade::Feature;
 use crate::metrics::ReplicationLag;
 use crate::replication::anti_entropy::gaps::GapSearch;
 use crate::replication::anti_entropy::renewal::FeedRenewal;
@@ -33,8 +34,6 @@ use crate::timeouts::{EXCHANGE_NANOS, REST_NANOS, ROUND_NANOS};
 
 /// Most partitions whose hints one loop iteration checks, and perhaps drops.
 const FALLBACKS_AT_ONCE: usize = 64;
-/// The format version from which on tables list the blocks of each namespace.
-const NAMESPACE_INDEX_LEVEL: u16 = 5;
 
 /// Timers of anti-entropy.
 pub(super) struct AntiEntropy {
@@ -75,7 +74,7 @@ impl AntiEntropy {
         if cx.now < self.next_exchange {
             return false;
         }
-        if cx.schema.level() >= NAMESPACE_INDEX_LEVEL {
+        if cx.schema.has(Feature::NamespaceIndex) {
             cx.store.index_namespaces();
         }
         feeds.retain_deletes(cx, &replica.tracking);

@@ -34,6 +34,7 @@ use crate::context::Context;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::earlier_writes::{KeyId, LAST_WRITE};
 use crate::context::forwarded::{Forwarded, ForwardedRequests};
+use crate::metadata::upgrade::Feature;
 
 use crate::context::mesh::{FEED_QUERY, REDIS_CHANGE};
 use crate::context::pause::WAS_PAUSED;
@@ -41,9 +42,7 @@ use crate::context::peers::PeerEvent;
 use crate::health::abilities::{MAY_RUN, TAKES_FORWARDS};
 use crate::metadata::member_commands::{ADOPT, STOPPING};
 use crate::metadata::namespaces::Mode;
-use crate::replication::forward::timed::{
-    CLOCK_REPORT, ClockReport, TIMED, TIMED_FORWARD_LEVEL, Timing, is_write,
-};
+use crate::replication::forward::timed::{CLOCK_REPORT, ClockReport, TIMED, Timing, is_write};
 use crate::timeouts::{CLOCK_REPORT_NANOS, LONG_PAUSE_NANOS_MIN, NOTICE_NANOS, SWEEP_NANOS};
 
 /// A node's reply: status and body.
@@ -233,7 +232,7 @@ impl Forwards {
         }
         let sibling = (opcode == Opcode::Put).then(|| sibling_key(cx, &request.body)).flatten();
         let watch = self.lateness.watch(cx, route.node, &request);
-        let timing = (is_write(opcode) && cx.schema.level() >= TIMED_FORWARD_LEVEL).then(|| {
+        let timing = (is_write(opcode) && cx.schema.has(Feature::TimedForwards)).then(|| {
             let clock = self.clocks.get(&route.node).copied().unwrap_or_default();
             let is_recent = |at| now.nanos_since(at) < CLOCK_REPORT_NANOS;
             let wants_report = !clock.reported_at().is_some_and(is_recent);

@@ -9,13 +9,11 @@ use std::io;
 use std::path::Path;
 
 use annulus_config::durable;
+use annulus_node::internal::Feature;
 
 use crate::layout::dir_name;
 use crate::node::Node;
 use crate::start::directory;
-
-/// The format version of the first release that supports several drives.
-const DRIVES_LEVEL: u16 = 4;
 
 const CONTENT: &[u8] =
     b"This shard is on another drive. To return to a release without support for several drives,\n\
@@ -26,7 +24,7 @@ const LINK_TARGET: &str = crate::node::drive_table::FILE_NAME;
 /// Creates the files, or deletes them once they are not needed.
 pub(super) fn update(node: &Node) -> io::Result<()> {
     let primary = &node.config().data_dir;
-    if node.schema().level() >= DRIVES_LEVEL {
+    if node.schema().has(Feature::SeveralDrives) {
         return remove(primary);
     }
     let elsewhere = node.drives().iter().skip(1).flat_map(|drive| &drive.shards);

@@ -13,7 +13,8 @@ use annulus_backup::mounts::{Mount, mount_of};
 use annulus_config::Config;
 use annulus_config::boots::Boots;
 use annulus_engine::identity;
-use annulus_node::internal::{BREAKDOWN_LEVEL, Provenance};
+use annulus_node::internal::Feature;
+use annulus_node::internal::Provenance;
 
 use crate::error::NodeError;
 use crate::node::disk_state::{DiskState, is_disk_error};
@@ -182,7 +183,7 @@ fn may_serve(
     let used: Vec<&Path> =
         used.map(|(dir, _)| dir.as_path()).filter(|dir| !table.has_skipped(dir)).collect();
     let Some((_, schema)) = copies::newest_schema(&used) else { return false };
-    schema.level() >= BREAKDOWN_LEVEL
+    schema.has(Feature::Breakdowns)
         && !used
             .iter()
             .any(|dir| Boots::load(dir).ok().flatten().is_some_and(|it| it.is_standalone))

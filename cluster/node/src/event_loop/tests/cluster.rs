@@ -58,6 +58,7 @@ use crate::commands::{
 };
 use crate::metadata::acceptor::Registers;
 use crate::metadata::namespaces::{self, Settings};
+use crate::metadata::upgrade::Feature;
 use crate::metrics::NodeSnapshot;
 
 /// The node may have been removed while it was away. Found by the swarm (members 4345): such a node served a
@@ -426,8 +427,7 @@ fn boot_epoch_of_a_node_is_known_before_its_gossip_arrives() {
 /// Every node sent the whole schema to every other node, however large the cluster and the schema were.
 #[test]
 fn schema_is_not_repeated_to_nodes_that_have_it() {
-    use crate::metadata::upgrade::SCHEMA_NOTICE_LEVEL;
-    for level in [SCHEMA_NOTICE_LEVEL - 1, SCHEMA_NOTICE_LEVEL] {
+    for level in [Feature::SchemaNotices.level() - 1, Feature::SchemaNotices.level()] {
         let mut cluster = Cluster::new(3);
         for node in &cluster.nodes {
             let mut schema = node.services.schema();
@@ -443,7 +443,7 @@ fn schema_is_not_repeated_to_nodes_that_have_it() {
             cluster.turn();
             cluster.nodes.iter().flat_map(|node| &node.inbox).find_map(has_schema)
         });
-        assert_eq!(first, Some(level < SCHEMA_NOTICE_LEVEL), "level {level}");
+        assert_eq!(first, Some(level < Feature::SchemaNotices.level()), "level {level}");
     }
 }
 

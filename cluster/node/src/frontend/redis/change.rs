@@ -29,10 +29,6 @@ use crate::frontend::redis::{input, watch};
 pub(super) const REPLY_BYTES_MAX: usize = 32 << 20;
 /// Most pipelined commands that are combined in one change.
 const COMBINED_MAX: usize = 256;
-/// The format version from which on every node discards a transaction whose script it has aborted or refused.
-pub(super) const WHOLE_TRANSACTION_LEVEL: u16 = 4;
-/// The format version from which on every node accepts a change with [`Change::is_metered`].
-pub(super) const METERED_LEVEL: u16 = 4;
 /// With [`Framing::Sized`], this takes the place of the first size if the rest is an error for the whole transaction.
 pub(super) const DISCARDED: [u8; 4] = [0xff; 4];
 

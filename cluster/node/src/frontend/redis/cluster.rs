@@ -25,7 +25,8 @@ use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::frontend::redis::RedisHandler;
 use crate::metadata::map_readers::{Reader, SlotMap};
-use crate::replication::membership::live_nodes::{LiveNodes, MAP_EXCHANGE_LEVEL};
+use crate::metadata::upgrade::Feature;
+use crate::replication::membership::live_nodes::LiveNodes;
 
 pub(super) const SLOTS: usize = 16_384;
 /// The pause after a failed request for the [`EarlierMaps`].
@@ -114,7 +115,7 @@ pub(super) fn note_map_read<D: Disk, R: Runtime>(
     let is_new = handler.cx.network.map_readers.lock().note(reader, map);
     let client = reader.map(|it| it.address);
     // Without a client, each node makes the same observation itself.
-    if is_new && client.is_some() && handler.cx.schema.level() >= MAP_EXCHANGE_LEVEL {
+    if is_new && client.is_some() && handler.cx.schema.has(Feature::MapExchange) {
         // The client need not wait, because every listing also requests this node's record.
         drop(live.confirm(handler.cx, &mut handler.replication.forwards, client, None, deadline));
     }
@@ -166,7 +167,7 @@ pub(super) fn fetch_earlier_maps<D: Disk, R: Runtime>(
         return state.get() != EarlierMaps::Known;
     }
     let (live, deadline) = (live_nodes(handler), handler.deadline());
-    if handler.cx.network.topology.is_alone() || handler.cx.schema.level() < MAP_EXCHANGE_LEVEL {
+    if handler.cx.network.topology.is_alone() || !handler.cx.schema.has(Feature::MapExchange) {
         state.set(EarlierMaps::Known);
         return false;
     }

@@ -13,7 +13,6 @@ use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
 use annulus_net::redis::table::{Command, Verb};
 
-use crate::context::absence::ABSENCE_LEVEL;
 use crate::frontend::access::{NO_LOGIN, RedisRule, redis_rule};
 use crate::frontend::audit::{AuditedClient, Port};
 use crate::frontend::redis::change::{Change, Framing, returns_data};
@@ -31,6 +30,7 @@ use crate::frontend::redis::{
 };
 use crate::metadata::map_readers::library_id;
 use crate::metadata::redis::DATABASES;
+use crate::metadata::upgrade::Feature;
 
 pub(super) const LOG_IN: &str = "NOAUTH Authentication required.";
 const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -308,7 +308,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if let Some(outcome) = quota::check_watch(self, session, out) {
             return outcome;
         }
-        let tracks_absence = self.cx.schema.level() >= ABSENCE_LEVEL;
+        let tracks_absence = self.cx.schema.has(Feature::Absence);
         match keys_to_watch(&session.watched, session.client.database, namespace, arguments.from(1))
         {
             Err(what) => session.reply(out, |reply| reply.error(&what.to_string())),

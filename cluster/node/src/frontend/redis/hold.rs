@@ -19,10 +19,8 @@ use crate::frontend::redis::key_command::{HOLD, KeyCommand};
 use crate::frontend::redis::message;
 use crate::frontend::redis::transfer::HOLD_NANOS_MAX;
 use crate::health::abilities::{PRESENT, TAKES_FORWARDS};
+use crate::metadata::upgrade::Feature;
 use crate::replication::forward::Route;
-
-/// The format version from which on every node knows holds.
-const HOLD_LEVEL: u16 = 5;
 
 pub(super) fn new(namespace: NamespaceId, key: &[u8], nanos: u64) -> Change {
     let mut arguments = OwnedArguments::default();
@@ -45,7 +43,7 @@ pub(super) fn spread<D: Disk, R: Runtime>(
     deadline: Instant,
 ) {
     let RequestHandler { cx, replication, .. } = requests;
-    if cx.schema.level() < HOLD_LEVEL {
+    if !cx.schema.has(Feature::Holds) {
         return;
     }
     let peers = cx.network.peers.linked();

@@ -32,7 +32,7 @@ use crate::metadata::map_readers::{
     MapReads, Reader, SUPERSEDED_US_MAX, SlotMap, checksum, library_id,
 };
 use crate::metadata::open_listings::ListingPart;
-use crate::replication::membership::live_nodes::MAP_EXCHANGE_LEVEL;
+use crate::metadata::upgrade::Feature;
 
 /// The keys that a node lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,7 +84,7 @@ pub(super) fn request<D: Disk, R: Runtime>(
         own: cx.network.topology.own().0,
         live: nodes.ids(),
         is_any_down: cx.server_info.welcome.nodes.len() > nodes.ids().len(),
-        are_maps_exchanged: cx.schema.level() >= MAP_EXCHANGE_LEVEL,
+        are_maps_exchanged: cx.schema.has(Feature::MapExchange),
         client,
         used_slots,
         pattern: command.pattern.to_vec(),

@@ -17,11 +17,10 @@ use crate::context::answer::Answer;
 use crate::context::idempotency::InternalWriter;
 use crate::frontend::redis::ttl;
 use crate::metadata::namespaces::Mode;
+use crate::metadata::upgrade::Feature;
 
 /// The message for a response that does not fit its request.
 pub(super) const UNEXPECTED: &str = "unexpected response from another shard or node";
-/// The format version from which on writes can have idempotency keys.
-const WRITE_IDS_LEVEL: u16 = 4;
 
 /// A put or delete.
 #[derive(Debug)]
@@ -90,7 +89,7 @@ pub(super) fn idempotency_key<D: Disk, R: Runtime>(
 ) -> Option<OnceId> {
     if cx.network.topology.is_alone()
         || !is_exact(cx, namespace)
-        || cx.schema.level() < WRITE_IDS_LEVEL
+        || !cx.schema.has(Feature::WriteIds)
         || !(cx.may_hedge() || cx.network.idempotency_keys.is_unsettled(cx.now))
     {
         return None;

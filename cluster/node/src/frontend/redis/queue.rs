@@ -32,7 +32,6 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::absence::ABSENCE_LEVEL;
 use crate::context::answer::{Answer, Origin, REDIS_QUEUES, RedisOperationId};
 use crate::context::idempotency::InternalWriter;
 use crate::context::pause::WAS_PAUSED;
@@ -47,6 +46,7 @@ use crate::frontend::redis::ttl::StartedTtl;
 use crate::frontend::redis::turns::{ScriptClient, Waiter};
 use crate::frontend::redis::{hold, script, watch};
 use crate::metadata::namespaces::Mode;
+use crate::metadata::upgrade::Feature;
 
 /// Limits of all queues of a shard: changes, and bytes of their arguments.
 const CHANGES_MAX: usize = 1 << 16;
@@ -624,7 +624,7 @@ impl Queue {
         let is_watched = || self.batch(count_max).any(|it| it.change.watched.is_some());
         let condition = match &base {
             None => Condition::Always,
-            Some(base) if is_absent && schema.level() >= ABSENCE_LEVEL && is_watched() => {
+            Some(base) if is_absent && schema.has(Feature::Absence) && is_watched() => {
                 Condition::IfVersion(watch::version_to_watch(base.version, base.as_of))
             }
             Some(_) if is_absent => Condition::IfAbsent,

@@ -32,12 +32,13 @@ use crate::context::mesh::{REDIS_CHANGE, REDIS_RELAY, overloaded};
 use crate::context::reply::Target;
 use crate::context::timing::Label;
 use crate::frontend::entry::RequestHandler;
-use crate::frontend::redis::change::{BlindSet, Change, METERED_LEVEL, WHOLE_TRANSACTION_LEVEL};
+use crate::frontend::redis::change::{BlindSet, Change};
 use crate::frontend::redis::message::{self, RedisWrite};
 use crate::frontend::redis::operation::{idempotency_key, is_exact};
 use crate::frontend::redis::step::ChangeStep;
 use crate::frontend::redis::{RedisConnections, input};
 use crate::health::abilities::TAKES_REDIS_CHANGES;
+use crate::metadata::upgrade::Feature;
 use crate::metrics::Stage;
 use crate::replication::Replication;
 use crate::replication::forward::Route;
@@ -47,8 +48,6 @@ use crate::replication::forward::Route;
 pub(super) const FORWARDED_BYTES_MAX: usize = 4 << 20;
 const FORWARDED_COMMANDS_MAX: usize = 512;
 
-/// The format version from which on every node accepts a single SET from another node.
-const SET_LEVEL: u16 = 4;
 /// Capacity of [`BegunSets`] that is kept after a burst. It is cleared in each loop iteration.
 const BEGUN_SETS_KEPT: usize = 3072;
 
@@ -74,7 +73,7 @@ impl BegunSets {
 /// Whether [`replicated_set`] can begin this SET. Its connection keeps a copy meanwhile.
 #[inline]
 pub(super) fn may_replicate<D: Disk, R: Runtime>(cx: &Context<D, R>, set: &BlindSet<'_>) -> bool {
-    set.value.len() <= input::SHORT && cx.schema.level() >= SET_LEVEL
+    set.value.len() <= input::SHORT && cx.schema.has(Feature::ForwardedSets)
 }
 
 /// Whether a plain SET needs a consensus round, so that one node should begin all writes of its key.
@@ -106,8 +105,8 @@ pub(super) fn submit<D: Disk, R: Runtime>(
         && let Some(route) = remote_queue(cx, replication, token, change.namespace)
         && change.size() <= FORWARDED_BYTES_MAX
         && change.commands.len() <= FORWARDED_COMMANDS_MAX
-        && (cx.schema.level() >= WHOLE_TRANSACTION_LEVEL || !change.may_be_discarded())
-        && (cx.schema.level() >= METERED_LEVEL || !change.is_metered)
+        && (cx.schema.has(Feature::WholeTransactions) || !change.may_be_discarded())
+        && (cx.schema.has(Feature::MeteredChanges) || !change.is_metered)
     {
         change.yields = is_hedged
             && !has_yielded

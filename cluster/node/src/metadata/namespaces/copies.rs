@@ -19,7 +19,7 @@ use annulus_cluster::{Copies, NodeId, PlacementGroups, Topology};
 use annulus_engine::model::{NamespaceId, PlacementGroup};
 
 use crate::metadata::namespaces::{DEFAULT_NAME, ID_STEP, Namespace, Refusal, Schema, Settings};
-use crate::metadata::upgrade::SEPARATE_GROUPS_LEVEL;
+use crate::metadata::upgrade::Feature;
 
 /// The advice when no placement group is free.
 const FREE_A_GROUP: &str =
@@ -91,11 +91,12 @@ impl Schema {
     /// # Errors
     /// [`Refusal`]; nothing changed.
     pub(crate) fn separate_new(&mut self, name: &str) -> Result<&Namespace, Refusal> {
-        if self.level < SEPARATE_GROUPS_LEVEL {
+        if !self.has(Feature::SeparateGroups) {
             return Err(Refusal::State(format!(
-                "cannot create a separate namespace: that requires format version {SEPARATE_GROUPS_LEVEL}, and the \
+                "cannot create a separate namespace: that requires format version {required}, and the \
                  cluster has version {}; run `annulus finalize` once every node runs this version",
-                self.level
+                self.level,
+                required = Feature::SeparateGroups.level()
             )));
         }
         let at = self.index(name)?;

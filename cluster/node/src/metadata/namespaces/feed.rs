@@ -10,7 +10,7 @@ use annulus_engine::model::WallMicros;
 use annulus_net::wire::codec::{Reader, Write};
 
 use crate::metadata::namespaces::{Mode, Namespace, Refusal, Schema};
-use crate::metadata::upgrade::{FEED_LEVEL, LINEARIZABLE_FEED_LEVEL};
+use crate::metadata::upgrade::Feature;
 
 /// Shortest retention, in milliseconds. The cursor of a healthy cluster is up to a few seconds old.
 const RETENTION_MS_MIN: u64 = 10_000;
@@ -160,8 +160,10 @@ pub(super) fn set(
 
 fn check(schema: &Schema, name: &str, mode: Mode, retention_ms: u64) -> Result<(), Refusal> {
     let (level, feeds) = match mode {
-        Mode::Lww => (FEED_LEVEL, "feeds"),
-        Mode::Linearizable => (LINEARIZABLE_FEED_LEVEL, "feeds of linearizable namespaces"),
+        Mode::Lww => (Feature::Feeds.level(), "feeds"),
+        Mode::Linearizable => {
+            (Feature::LinearizableFeeds.level(), "feeds of linearizable namespaces")
+        }
         Mode::Siblings => {
             return Err(Refusal::Invalid(format!(
                 "cannot turn on the change feed of `{name}`: its mode is `siblings`; use a namespace with \
@@ -198,7 +200,7 @@ mod tests {
         let info = crate::metadata::test_node;
         let map = ClusterMap::found(7, 1, 9, (1..=5).map(info).collect());
         let mut schema = Schema::new(Compression::Lz4).founded(map);
-        schema.raise(FEED_LEVEL);
+        schema.raise(Feature::Feeds.level());
         let single = Settings { n: Some(1), ..Settings::default() };
         schema.create("single", &single, Compression::Lz4).unwrap();
         schema.set_feed("default,single", 10_000, WallMicros(1)).unwrap();

@@ -6,7 +6,7 @@
 use annulus_engine::model::NamespaceId;
 
 use crate::metadata::namespaces::{Mode, Refusal, Schema};
-use crate::metadata::upgrade::ITEMS_LEVEL;
+use crate::metadata::upgrade::Feature;
 
 /// Makes the namespace that was just added to this copy of the schema one of ordered items.
 ///
@@ -27,11 +27,12 @@ pub(crate) fn enable_items(schema: &mut Schema, name: &str) -> Result<(), Refusa
             "`{name}` is the name of a Redis database, which cannot have ordered items; choose another name"
         )));
     }
-    if schema.level < ITEMS_LEVEL {
+    if !schema.has(Feature::Items) {
         return Err(Refusal::State(format!(
-            "cannot create a namespace of ordered items: they require format version {ITEMS_LEVEL}, and the \
+            "cannot create a namespace of ordered items: they require format version {required}, and the \
              cluster has version {}; run `annulus finalize` once every node runs this version",
-            schema.level
+            schema.level,
+            required = Feature::Items.level()
         )));
     }
     schema.change_id(index, NamespaceId(namespace.id.0 | NamespaceId::ITEMS_BIT));
@@ -60,7 +61,7 @@ mod tests {
     fn items_are_refused_where_they_cannot_work() {
         let mut schema = Schema::new(Compression::Lz4);
         assert!(matches!(create(&schema, "chat", Mode::Lww), Err(Refusal::State(_))));
-        schema.raise(ITEMS_LEVEL);
+        schema.raise(Feature::Items.level());
         assert!(create(&schema, "chat", Mode::Linearizable).is_err());
         assert!(create(&schema, "redis-3", Mode::Lww).is_err());
         let mut schema = create(&schema, "chat", Mode::Siblings).unwrap();
@@ -71,7 +72,7 @@ mod tests {
     #[test]
     fn items_bit_follows_its_namespace_through_all_changes() {
         let (mut schema, mut rng) = (Schema::new(Compression::Lz4), Rng::new(40));
-        schema.raise(ITEMS_LEVEL);
+        schema.raise(Feature::Items.level());
         let mut used: BTreeMap<NamespaceId, &str> = BTreeMap::new();
         for _ in 0..600 {
             let name = ["a", "b", "items-a", "items-b"][usize::try_from(rng.below(4)).unwrap()];

@@ -14,9 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::metadata::namespaces::feed::renew_feeds_in;
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
+use crate::metadata::upgrade::Feature;
 
-/// The level from which on the schema records losses, and damaged members serve rebuilds.
-pub const LOSSES_LEVEL: u16 = 6;
 /// Only the latest accepted losses are kept.
 const ACCEPTED_MAX: usize = 12;
 /// Most ranges of a loss. Beyond it, the closest ones are joined.
@@ -174,7 +173,7 @@ impl Schema {
 
     /// Records a loss, unless that has happened since it was found, and invalidates the cursors of its feeds.
     pub(crate) fn record_loss(&mut self, found: &Loss) {
-        if self.level < LOSSES_LEVEL || found.ranges.is_empty() || self.has_recorded(found) {
+        if !self.has(Feature::Losses) || found.ranges.is_empty() || self.has_recorded(found) {
             return;
         }
         self.epoch += 1;
@@ -235,7 +234,7 @@ mod tests {
 
     fn schema() -> Schema {
         let mut schema = Schema::new(Compression::Lz4);
-        schema.raise(LOSSES_LEVEL);
+        schema.raise(Feature::Losses.level());
         schema.set_feed("default", 10_000, WallMicros(1)).unwrap();
         schema
     }
@@ -298,7 +297,7 @@ mod tests {
     #[test]
     fn schema_of_an_earlier_format_version_records_no_loss() {
         let mut schema = Schema::new(Compression::Lz4);
-        schema.raise(LOSSES_LEVEL - 1);
+        schema.raise(Feature::Losses.level() - 1);
         schema.record_loss(&found(&schema, LossCause::LostDrives, [7]));
         assert!(schema.losses().is_empty());
     }

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
     use crate::metadata::compression::Compression;
     use crate::metadata::namespaces::{Refusal, Schema, Settings};
-    use crate::metadata::upgrade::QUOTA_LEVEL;
+    use crate::metadata::upgrade::Feature;
 
     #[test]
     fn quota_is_stored_survives_truncation_and_ends_with_its_namespace() {
@@ -72,7 +72,7 @@ mod tests {
         schema.create("a", &Settings::default(), Compression::Lz4).unwrap();
         let rate = QuotaSettings { requests_per_second: Some(5), ..QuotaSettings::default() };
         assert!(schema.set_quota("a", rate).unwrap_err().to_string().contains("annulus finalize"));
-        schema.raise(QUOTA_LEVEL);
+        schema.raise(Feature::Quotas.level());
         let format = schema.encode()[8];
         assert_eq!(schema.set_quota("a,typo", rate), Err(Refusal::NotFound("typo".into())));
         assert_eq!(schema.quotas().count(), 0);

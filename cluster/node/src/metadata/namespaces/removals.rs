@@ -1,20 +1,19 @@
 //! The record of members that were removed by force, which outlives their entries in the topology.
 //!
-//! Invariant: from [`FORCED_REMOVALS_LEVEL`] on, a member is recorded by the change that marks it as dead, so a former
+//! Invariant: from [`Feature::ForcedRemovals`] on, a member is recorded by the change that marks it as dead, so a former
 //! member without a record has handed over its partitions.
 
 use annulus_cluster::rebalance::MemberState;
 
 use crate::metadata::namespaces::Schema;
+use crate::metadata::upgrade::Feature;
 
-/// The level from which on the schema records forced removals.
-const FORCED_REMOVALS_LEVEL: u16 = 4;
 /// Only the latest ones are kept. The topology can contain as many at once.
 pub(super) const FORCED_REMOVALS_MAX: usize = annulus_cluster::map::MEMBERS_MAX;
 
 /// Adds the dead members of the schema's topology to its record. Called after each change of the topology or the level.
 pub(super) fn record(schema: &mut Schema) {
-    let Some(map) = schema.map.as_ref().filter(|_| schema.level >= FORCED_REMOVALS_LEVEL) else {
+    let Some(map) = schema.map.as_ref().filter(|_| schema.has(Feature::ForcedRemovals)) else {
         return;
     };
     let removals = &mut schema.forced_removals;
@@ -41,10 +40,10 @@ mod tests {
         let mut schema = Schema::new(Compression::Lz4).founded(of(4));
         let mut map = of(4);
         map.remove_lost(&[NodeId(4)]).unwrap();
-        schema.raise(FORCED_REMOVALS_LEVEL - 1);
+        schema.raise(Feature::ForcedRemovals.level() - 1);
         schema.set_map(map);
         assert!(schema.forced_removals().is_empty(), "the previous release must read the schema");
-        schema.raise(FORCED_REMOVALS_LEVEL);
+        schema.raise(Feature::ForcedRemovals.level());
         schema.set_map(of(3));
         let stored = Schema::decode(&schema.encode(), "file".as_ref()).unwrap();
         assert_eq!((stored.forced_removals(), &stored), (&[NodeId(4)][..], &schema));

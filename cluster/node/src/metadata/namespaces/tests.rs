@@ -7,6 +7,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::error::Result;
 
 use super::*;
+use crate::metadata::upgrade::Feature;
 
 fn schema() -> Schema {
     let mut schema = Schema::new(Compression::Lz4);
@@ -299,7 +300,7 @@ fn crash_while_saving_leaves_old_or_new_schema() {
 fn dropping_a_namespace_never_turns_authentication_off() {
     use crate::metadata::users::{cluster_right, right};
     let mut schema = schema();
-    schema.raise(USERS_LEVEL);
+    schema.raise(Feature::Users.level());
     let secret = StoredSecret { hash: SecretHash([1; 32]), until: WallMicros(0) };
     let namespaces = BTreeMap::from([(schema.by_name("carts").unwrap().id, right::ALL)]);
     let rights = Rights { cluster: cluster_right::JOIN, everywhere: 0, namespaces };

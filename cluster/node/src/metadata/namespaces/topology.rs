@@ -1,7 +1,7 @@
 //! The operator's settings for changes of the topology: whether and how fast partitions move, and where the metadata
 //! nodes are. They are part of the schema, so they survive restarts and reach nodes that are down.
 //!
-//! Invariant: below [`SETTINGS_LEVEL`] they have their defaults, which earlier releases follow and which are not encoded.
+//! Invariant: below [`Feature::TopologySettings`] they have their defaults, which earlier releases follow and which are not encoded.
 
 use annulus_cluster::consensus::holders::MAJORITY_DC_MEMBERS_MIN;
 use annulus_cluster::rebalance::MemberState;
@@ -10,9 +10,8 @@ use annulus_net::wire::codec::{Reader, Write as _};
 use serde::{Deserialize, Serialize};
 
 use crate::metadata::namespaces::{NAME_SIZE_MAX, Refusal, Schema};
+use crate::metadata::upgrade::Feature;
 
-/// The level from which on the schema may contain these settings.
-const SETTINGS_LEVEL: u16 = 4;
 /// The largest encoding, in bytes.
 pub(super) const TOPOLOGY_SETTINGS_SIZE_MAX: usize = 10 + NAME_SIZE_MAX;
 
@@ -98,11 +97,12 @@ impl Schema {
                 .unwrap_or(old.move_bytes_per_second),
             metadata_dc: change.metadata_dc.as_ref().unwrap_or(&old.metadata_dc).clone(),
         };
-        if self.level < SETTINGS_LEVEL && !new.is_default() {
+        if !self.has(Feature::TopologySettings) && !new.is_default() {
             return Err(Refusal::State(format!(
-                "this command requires format version {SETTINGS_LEVEL}, and the cluster has version {}; run \
+                "this command requires format version {required}, and the cluster has version {}; run \
                  `annulus finalize` once every node runs this version",
-                self.level
+                self.level,
+                required = Feature::TopologySettings.level()
             )));
         }
         if let Some(dc) = change.metadata_dc.as_ref().filter(|dc| !dc.is_empty()) {
@@ -140,10 +140,10 @@ mod tests {
             move_bytes_per_second: Some(5),
             metadata_dc: Some(dc.into()),
         };
-        schema.raise(SETTINGS_LEVEL - 1);
+        schema.raise(Feature::TopologySettings.level() - 1);
         let refusal = schema.change_topology_settings(&change("dc1")).unwrap_err();
         assert!(refusal.to_string().contains("annulus finalize"), "{refusal}");
-        schema.raise(SETTINGS_LEVEL);
+        schema.raise(Feature::TopologySettings.level());
         let refusal = schema.change_topology_settings(&change("dc0")).unwrap_err();
         assert!(refusal.to_string().contains("it has 1"), "{refusal}");
         let epoch = schema.epoch();

@@ -25,11 +25,10 @@ use annulus_engine::shard::Shard;
 use crate::context::Context;
 use crate::context::view::View;
 use crate::health::abilities::{MAY_RUN, PRESENT};
+use crate::metadata::upgrade::Feature;
 use crate::replication::Replication;
 use crate::timeouts::{HANDOVER_NANOS_MAX, HANDOVER_STEP_NANOS, RETURNING_NANOS};
 
-/// The format version from which on all nodes read the signals of a handover.
-const HANDOVER_LEVEL: u16 = 4;
 /// In a smaller cluster, the node that returns could not write while its only peer is down.
 const NODES_MIN: usize = 3;
 
@@ -254,7 +253,7 @@ fn step<D: Disk, R: Runtime>(replication: &mut Replication, cx: &Context<D, R>) 
 
 /// Whether the other members could pass this node: all of them are running, and none of them stops too.
 fn may_hand_over<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
-    cx.schema.level() >= HANDOVER_LEVEL
+    cx.schema.has(Feature::Handovers)
         && cx.network.topology.nodes().len() >= NODES_MIN
         && !cx.store.is_poisoned()
         && others(cx).all(|node| cx.can(node, PRESENT | MAY_RUN, None))

@@ -20,11 +20,10 @@ use annulus_engine::runtime::Runtime;
 use crate::context::Context;
 use crate::context::links::Lane;
 use crate::context::view::View;
+use crate::metadata::upgrade::Feature;
 use crate::replication::membership::gossip::Gossip;
 use crate::timeouts::{BUNDLE_NANOS, VISIT_NANOS};
 
-/// The format version from which on all nodes accept `Heartbeats`.
-const HEARTBEATS_LEVEL: u16 = 4;
 const CARRIER_SHARD: u32 = 0;
 
 /// The heartbeats that the shards of a node exchange. Pass the same board to all of them.
@@ -79,7 +78,7 @@ impl HeartbeatExchange {
         gossip: &mut Gossip,
     ) {
         if cx.now < self.next_visit
-            || cx.schema.level() < HEARTBEATS_LEVEL
+            || !cx.schema.has(Feature::BundledHeartbeats)
             || cx.network.peers.linked().next().is_none()
         {
             return;

@@ -17,7 +17,8 @@ use crate::context::Context;
 use crate::context::view::View;
 use crate::health::is_replaced;
 use crate::metadata::namespaces::Schema;
-use crate::metadata::namespaces::losses::{LOSSES_LEVEL, Loss, LossCause};
+use crate::metadata::namespaces::losses::{Loss, LossCause};
+use crate::metadata::upgrade::Feature;
 use crate::replication::anti_entropy::losses::LossRecorder;
 use crate::replication::membership::consensus::Registers;
 use crate::timeouts::RENEWAL_RETRY_NANOS;
@@ -38,7 +39,7 @@ impl FeedRenewal {
         partition: PartitionId,
     ) {
         let (schema, range) = (&cx.schema, partition.range(cx.map.partition_bits()));
-        if schema.level() < LOSSES_LEVEL {
+        if !schema.has(Feature::Losses) {
             let group = partition.placement_group(cx.map.partition_bits());
             let feeds =
                 schema.feeds().filter(|(namespace, _)| namespace.id.placement_group() == group);

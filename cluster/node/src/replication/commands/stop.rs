@@ -18,7 +18,7 @@ use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::metadata::member_commands::MemberArgs;
-use crate::metadata::upgrade::EXPIRING_STOP_LEVEL;
+use crate::metadata::upgrade::Feature;
 use crate::replication::commands::{Commands, reply};
 use crate::timeouts::STOP_VALID_US_MAX;
 
@@ -37,7 +37,7 @@ impl Commands<'_> {
             return reply(cx, origin, Ok(b"{}".to_vec()));
         }
         let valid_us = STOP_VALID_US_MAX.min(deadline.nanos_since(cx.now) / 2000);
-        let expires = cx.schema.level() >= EXPIRING_STOP_LEVEL;
+        let expires = cx.schema.has(Feature::ExpiringStops);
         let (command, deadline) = match expires {
             true => (
                 AdminRequest::StopBefore(cx.wall.0 + valid_us),

@@ -21,6 +21,7 @@ use annulus_net::wire::status::Status;
 use crate::context::Context;
 use crate::context::quotas::{Account, StoredBytes};
 use crate::metadata::member_commands::STORED_BYTES;
+use crate::metadata::upgrade::Feature;
 use crate::replication::Replication;
 use crate::replication::forward::PendingReply;
 use crate::timeouts::POLL_NANOS;
@@ -30,9 +31,6 @@ const REQUESTS_MAX: usize = 16;
 
 /// Stored bytes by the current ID of each namespace, so that a truncation voids earlier reports.
 type Report = BTreeMap<u32, Reported>;
-
-/// The format version from which on a report may include tombstones.
-const TOMBSTONES_LEVEL: u16 = 4;
 
 /// The live bytes of a namespace, or those and the bytes of its tombstones.
 #[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
@@ -64,7 +62,7 @@ pub(crate) fn report<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Report {
 
 fn reported<D: Disk, R: Runtime>(cx: &Context<D, R>, account: &Account) -> Reported {
     let StoredBytes { live, tombstones } = account.counted_bytes();
-    match cx.schema.level() >= TOMBSTONES_LEVEL {
+    match cx.schema.has(Feature::TombstoneSizes) {
         true => Reported::Both(live, tombstones),
         false => Reported::Live(live),
     }

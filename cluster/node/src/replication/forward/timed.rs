@@ -15,8 +15,6 @@ use crate::timeouts::{
     FUTURE_NANOS_MAX, LONG_PAUSE_NANOS_MIN, PAUSE_NANOS_MIN, TRANSMIT_NANOS_PER_BYTE,
 };
 
-/// The format version from which on forwarded writes are timed.
-pub(crate) const TIMED_FORWARD_LEVEL: u16 = 4;
 /// Added to the opcode of a `Forward` whose body begins with a [`Timing`].
 pub(crate) const TIMED: u8 = 0x40;
 /// The status of a `ForwardDone` whose body is a [`ClockReport`].

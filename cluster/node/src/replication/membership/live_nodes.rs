@@ -23,10 +23,8 @@ use crate::health::abilities::{PRESENT, TAKES_FORWARDS};
 use crate::metadata::map_readers::{self, MapReads, RedisMapReaders};
 use crate::metadata::member_commands::LIVE_NODES;
 use crate::metadata::open_listings::ListingPart;
+use crate::metadata::upgrade::Feature;
 use crate::replication::forward::{Forwards, PeerReply, PendingReply};
-
-/// The format version from which on the nodes exchange slot maps.
-pub(crate) const MAP_EXCHANGE_LEVEL: u16 = 5;
 
 /// The arguments of [`LIVE_NODES`] from that version on, and the reply to them.
 #[derive(Debug, Serialize, Deserialize)]
@@ -83,7 +81,7 @@ impl LiveNodes {
         };
         cx.network.map_readers.lock().merge(reads);
         // Until this node learns of the new format version, it lists only its own slots, and so must not confirm.
-        if cx.schema.level() < MAP_EXCHANGE_LEVEL {
+        if !cx.schema.has(Feature::MapExchange) {
             return serde_json::Value::Null;
         }
         json!(self.known_maps(cx, client, part.filter(|it| !admit(cx, it, client))))
@@ -121,9 +119,9 @@ impl LiveNodes {
         let (own, checksum) = (cx.network.topology.own(), self.checksum());
         let mut is_part_rejected = part.as_ref().is_some_and(|it| !admit(cx, it, client));
         let part = part.filter(|_| !is_part_rejected);
-        let json = match cx.schema.level() {
-            ..MAP_EXCHANGE_LEVEL => "{}".to_owned(),
-            _ => json!(self.known_maps(cx, client, part)).to_string(),
+        let json = match cx.schema.has(Feature::MapExchange) {
+            false => "{}".to_owned(),
+            true => json!(self.known_maps(cx, client, part)).to_string(),
         };
         let others = self.0.iter().copied().filter(|node| *node != own);
         let stopping = others.clone().find(|node| !cx.can(*node, TAKES_FORWARDS, None));

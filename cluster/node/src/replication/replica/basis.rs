@@ -15,15 +15,13 @@ use crate::context::Context;
 use crate::context::answer::Sender;
 use crate::context::view::View;
 use crate::lifecycle::SafetyRule;
-
-/// The format version from which on a read may carry a basis.
-pub(crate) const BASIS_LEVEL: u16 = 5;
+use crate::metadata::upgrade::Feature;
 
 /// The basis for reads of this replica that begin from now on. Without tables, there is no disk read to save. A
 /// fallback replica must not use it, because it drops what it has announced.
 #[inline]
 pub(crate) fn take<D: Disk, R: Runtime>(cx: &Context<D, R>, tracking: &Tracking) -> Option<Basis> {
-    (cx.store.has_tables() && cx.schema.level() >= BASIS_LEVEL).then(|| tracking.basis())
+    (cx.store.has_tables() && cx.schema.has(Feature::ReadBasis)).then(|| tracking.basis())
 }
 
 /// Writes that the sender had seen before its own read. `None` unless this shard's seen-set can be compared with them.

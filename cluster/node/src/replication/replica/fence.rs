@@ -12,7 +12,7 @@ use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
 use crate::context::links::Lane;
-use crate::metadata::upgrade::SCHEMA_NOTICE_LEVEL;
+use crate::metadata::upgrade::Feature;
 use crate::timeouts::CORRECTION_NANOS;
 
 impl<D: Disk, R: Runtime> Context<D, R> {
@@ -55,9 +55,9 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     }
 
     /// Sends the schema's generation to every reachable node, and the schema itself to those that `needs_schema`
-    /// selects. Below [`SCHEMA_NOTICE_LEVEL`], all receive the schema.
+    /// selects. Below [`Feature::SchemaNotices`], all receive the schema.
     pub(crate) fn broadcast_settings(&mut self, needs_schema: impl Fn(NodeId) -> bool) {
-        let may_omit = self.schema.level() >= SCHEMA_NOTICE_LEVEL;
+        let may_omit = self.schema.has(Feature::SchemaNotices);
         let mut encoded = None;
         for (node, count) in self.network.peers.links().collect::<Vec<_>>() {
             let schema: &[u8] = match may_omit && !needs_schema(node) {

@@ -18,7 +18,7 @@ use crate::context::Context;
 use crate::context::view::View;
 use crate::health::abilities::MAY_RUN;
 use crate::lifecycle::SafetyRule;
-use crate::replication::replica::succession::BLOCKS_LEVEL;
+use crate::metadata::upgrade::Feature;
 use crate::timeouts::SEQUENCES_WAIT_NANOS;
 
 /// Where the sequences of this boot epoch begin.
@@ -79,7 +79,7 @@ impl SequenceStart {
     ) -> bool {
         if cx.store.has_gap(partition) {
             // Only such a replica has every write of its present block.
-            return cx.schema.level() >= BLOCKS_LEVEL
+            return cx.schema.has(Feature::BlockEntries)
                 && cx.store.is_founded(partition)
                 && tracking.is_holder(partition)
                 && cx.network.topology.moves_here_from(partition).is_none();

@@ -24,9 +24,7 @@ use crate::context::view::View;
 use crate::health::Fault;
 use crate::health::is_replaced;
 use crate::lifecycle::SafetyRule;
-
-/// The format version from which on all nodes read block entries, and the first sequences of data directories.
-pub(super) const BLOCKS_LEVEL: u16 = 5;
+use crate::metadata::upgrade::Feature;
 
 /// Whether other replicas have a partition of an unconfirmed successor. The greatest value decides for the shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,7 +45,7 @@ pub(crate) fn follow<D: Disk, R: Runtime>(cx: &Context<D, R>, tracking: &mut Tra
     } else {
         Succession::Rebuilding
     });
-    if cx.schema.level() >= BLOCKS_LEVEL {
+    if cx.schema.has(Feature::BlockEntries) {
         tracking.set_first_sequence(cx.store.identity().created.0);
     }
 }

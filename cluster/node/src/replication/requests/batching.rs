@@ -1,7 +1,5 @@
 //! The limits of all kinds of batches, and the reuse of their memory.
 
-/// The format version from which on batches are sent.
-pub(super) const BATCH_LEVEL: u16 = 4;
 /// Most bytes of keys and values that the followers of one batch add, so that its message fits into one frame.
 pub(super) const BATCH_BYTES_MAX: usize = 16 << 10;
 /// Most bytes of one follower. A larger request gains nothing from a batch.

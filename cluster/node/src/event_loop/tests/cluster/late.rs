@@ -5,7 +5,8 @@ use annulus_net::wire::hello::{FEATURE_DEADLINE, Hello};
 
 use super::*;
 use crate::health::{Fault as NodeFault, Faults};
-use crate::replication::forward::timed::{TIMED, TIMED_FORWARD_LEVEL};
+use crate::metadata::upgrade::Feature;
+use crate::replication::forward::timed::TIMED;
 
 const PLAIN: OperationFlags = OperationFlags(0);
 const CONNECTION: ConnectionKey = ConnectionKey(1);
@@ -17,7 +18,7 @@ fn cluster_of(count: u32, mode: namespaces::Mode) -> (Cluster, u32) {
     let mut cluster = Cluster::new(count);
     for node in &cluster.nodes {
         let mut schema = node.services.schema();
-        schema.raise(TIMED_FORWARD_LEVEL);
+        schema.raise(Feature::TimedForwards.level());
         node.services.set(schema);
     }
     let settings = Settings { mode: Some(mode), ..Settings::default() };

@@ -3,9 +3,9 @@
 use annulus_net::wire::operation::Delete;
 
 use super::*;
-use crate::context::absence::ABSENCE_LEVEL;
 use crate::context::mesh::REDIS_CHANGE;
 use crate::frontend::redis::script::Digest;
+use crate::metadata::upgrade::Feature;
 
 const CONNECTION: ConnectionKey = ConnectionKey(1);
 
@@ -113,7 +113,7 @@ fn watch_notices_a_native_delete_in_any_step_of_exec() {
         let mut cluster = Cluster::new(3);
         for node in &cluster.nodes {
             let mut schema = node.services.schema();
-            schema.raise(ABSENCE_LEVEL);
+            schema.raise(Feature::Absence.level());
             node.services.set(schema);
         }
         let (_, reply) =
@@ -206,7 +206,7 @@ fn linearizable_cluster_and_key(first: u32) -> (Cluster, String) {
     let mut cluster = Cluster::new(3);
     for node in &cluster.nodes {
         let mut schema = node.services.schema();
-        schema.raise(ABSENCE_LEVEL);
+        schema.raise(Feature::Absence.level());
         node.services.set(schema);
     }
     let mode = Some(namespaces::Mode::Linearizable);

@@ -4,7 +4,7 @@ use annulus_cluster::consensus::holders;
 use annulus_cluster::coordinator::PeerStatus;
 
 use super::*;
-use crate::metadata::upgrade::TRUNCATE_LEVEL;
+use crate::metadata::upgrade::Feature;
 
 const PLAIN: OperationFlags = OperationFlags(0);
 
@@ -17,7 +17,7 @@ fn cluster_of(count: u32, mode: namespaces::Mode) -> Cluster {
     let mut cluster = Cluster::new(count);
     for node in &cluster.nodes {
         let mut schema = node.services.schema();
-        schema.raise(TRUNCATE_LEVEL);
+        schema.raise(Feature::Truncation.level());
         node.services.set(schema);
     }
     let settings = Settings { mode: Some(mode), ..Settings::default() };

@@ -36,6 +36,7 @@ use crate::context::done::{Done, MergedPage};
 use crate::context::links::Lane;
 use crate::context::{Context, TASKS_MAX, TaskOwner};
 use crate::metadata::namespaces::Mode;
+use crate::metadata::upgrade::Feature;
 use crate::replication::anti_entropy::streaming::page::ReceivedPage;
 use crate::replication::anti_entropy::streaming::session::{
     END_OF_TOKEN, LatePageAction, Session, first_token_after, page_message,
@@ -44,8 +45,6 @@ use crate::replication::anti_entropy::streaming::throttle::Throttle;
 use crate::replication::replica::basis::has_merged;
 use crate::replication::replica::{is_damaged, outgoing, with_header};
 
-/// The format version from which on a helper reports a page that it cannot read.
-const SYNC_FAILED_LEVEL: u16 = 5;
 /// Target size of a page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
 /// Limits of the page size that a receiver may request.
@@ -326,7 +325,7 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
     // but only of some tokens, so the page before a damaged range is useful.
     let rest =
         TokenRange { first: first_token_after(first, after).min(range.last), last: range.last };
-    let damage = (needy.is_empty() && cx.schema.level() >= SYNC_FAILED_LEVEL)
+    let damage = (needy.is_empty() && cx.schema.has(Feature::SyncFailures))
         .then(|| cx.store.unknown_ranges());
     let damage =
         damage.into_iter().flatten().filter(|it| it.overlaps(&rest)).min_by_key(|it| it.first);
@@ -383,7 +382,7 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
                 .await;
             match scanned {
                 Ok(place) => next = place,
-                Err(error) if schema.level() >= SYNC_FAILED_LEVEL => {
+                Err(error) if schema.has(Feature::SyncFailures) => {
                     tracing::warn!(%error, "cannot read a page for another replica");
                     return Done::SyncServed { to: from, page: Ok(sync_failed::encode(id, None)) };
                 }

@@ -33,7 +33,8 @@ use crate::context::Context;
 use crate::context::answer::PeerRequest;
 use crate::context::view::View;
 use crate::health::Fault;
-use crate::metadata::namespaces::losses::{LOSSES_LEVEL, Loss, LossCause};
+use crate::metadata::namespaces::losses::{Loss, LossCause};
+use crate::metadata::upgrade::Feature;
 use crate::replication::anti_entropy::losses::LossRecorder;
 use crate::replication::membership::consensus::Registers;
 use crate::timeouts::{
@@ -195,7 +196,7 @@ impl Rebuild {
             // Hints are dropped once all replicas have them.
             let is_delivered =
                 tracking.fallback_done(partition, &View { shard: &cx.store, wall: cx.wall });
-            return (!is_delivered && cx.schema.level() >= LOSSES_LEVEL).then_some(Goal::Rebuild);
+            return (!is_delivered && cx.schema.has(Feature::Losses)).then_some(Goal::Rebuild);
         }
         // The log may have contained hints. A replica that cannot pass their writes on must still find this mark.
         let is_damaged =

@@ -36,7 +36,7 @@ use crate::context::mesh::{Message, MovesReport};
 use crate::context::view::View;
 use crate::health::Fault;
 use crate::health::abilities::TRUSTED;
-use crate::metadata::upgrade::NODE_REPORTS_LEVEL;
+use crate::metadata::upgrade::Feature;
 use crate::replication::membership::consensus::Registers;
 use crate::replication::membership::gossip::{Gossip, faults_in};
 use crate::replication::membership::rebalance::reports::{self, Reports, Scope};
@@ -170,7 +170,7 @@ impl Moves {
         }
         let (own, planner) = (cx.network.topology.own(), gossip.planner(&cx.network));
         // Planners of earlier releases require a report from every shard.
-        let is_combined = cx.schema.level() >= NODE_REPORTS_LEVEL || planner == Some(own);
+        let is_combined = cx.schema.has(Feature::NodeReports) || planner == Some(own);
         if now >= self.next_report {
             self.next_compared = self.note_caught_up(cx, replica, first_compared);
             if self.next_compared.is_some() {

@@ -19,7 +19,7 @@ use crate::commands::error::AdminError;
 use crate::context::Context;
 use crate::health::abilities::TRUSTED;
 use crate::metadata::namespaces::{Level, Namespace, Schema};
-use crate::metadata::upgrade::TRUNCATE_LEVEL;
+use crate::metadata::upgrade::Feature;
 
 /// The names, separated by commas, of the namespaces that a change truncates.
 pub(in crate::replication) fn truncated_names<'c>(
@@ -27,7 +27,7 @@ pub(in crate::replication) fn truncated_names<'c>(
     schema: &Schema,
 ) -> Option<&'c str> {
     match change {
-        _ if schema.level() < TRUNCATE_LEVEL => None,
+        _ if !schema.has(Feature::Truncation) => None,
         MetadataChange::Truncate(names) | MetadataChange::Flush(names) => Some(names),
         _ => None,
     }

@@ -28,11 +28,9 @@ use crate::health::abilities::{
     TAKES_FORWARDS, TIMELY,
 };
 use crate::metadata::namespaces::Mode;
+use crate::metadata::upgrade::Feature;
 use crate::replication::requests::levels::{defaults, is_conditional, reads_first, requirement_in};
 use crate::timeouts::{HEDGE_NANOS_MAX, HEDGE_NANOS_MIN, NO_SPACE_RETRY_MS};
-
-/// The format version from which on the fault of a drive diverts only the writes of its own keys.
-const DRIVE_ROUTING_LEVEL: u16 = 5;
 
 /// As [`plan`], for a get or a write. `is_fit` is whether this node may run it.
 ///
@@ -198,7 +196,7 @@ pub(super) fn plan_append<D: Disk, R: Runtime>(
         return plan(topology, health, cx.now, planned, accepts);
     }
     // All nodes must choose the same first replica, and earlier releases judge whole nodes.
-    let token = (cx.schema.level() >= DRIVE_ROUTING_LEVEL).then_some(token);
+    let token = cx.schema.has(Feature::DriveRouting).then_some(token);
     for preferred in [STORES_PROMPTLY, STORES] {
         let stores = |node| cx.can(node, preferred, token);
         if planned.replicas.iter().copied().all(stores) {

@@ -26,11 +26,10 @@ use annulus_engine::runtime::{Class, Runtime};
 
 use super::{cursor, missing};
 use crate::context::Context;
+use crate::metadata::upgrade::Feature;
 use crate::replication::Replication;
 use crate::timeouts::SAVE_MS_MAX;
 
-/// The format version from which on bounds are stored. An earlier release would keep them after a loss of data.
-const BOUNDS_LEVEL: u16 = 4;
 /// They are also stored this many times in the shortest retention, so that their cursors are usable.
 const SAVES_PER_RETENTION: u64 = 4;
 
@@ -120,7 +119,7 @@ pub(super) fn save<D: Disk, R: Runtime>(replication: &mut Replication, cx: &Cont
     }
     let is_due =
         cx.now >= bounds.next_save || !missing::nodes(cx, &replication.replica.tracking).is_empty();
-    if !is_due || cx.schema.level() < BOUNDS_LEVEL || bounds.by_group.is_empty() {
+    if !is_due || !cx.schema.has(Feature::FeedBounds) || bounds.by_group.is_empty() {
         return;
     }
     let text =

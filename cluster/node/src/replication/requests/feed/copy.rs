@@ -12,11 +12,10 @@
 //!
 //! Invariant: a reader that ends has presented the cursor of its full copy once, after it has received the last page.
 
+use crate::metadata::upgrade::Feature;
 use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_net::wire::changes::{ChangesHead, ChangesRequest, Exceptions};
 
-/// The format version from which on a generation may contain a time. Earlier releases would take it for a newer schema.
-const COPY_START_LEVEL: u16 = 4;
 const HAS_TIME: u64 = 1 << 63;
 const GENERATION_BITS: u32 = 32;
 const SECOND_US: u64 = 1_000_000;
@@ -51,7 +50,11 @@ pub(super) fn complete_head(
     let watermark = &mut head.watermark;
     let seconds = watermark.timestamp.wall().0 / SECOND_US + 1;
     let fits = watermark.generation >> GENERATION_BITS == 0 && seconds < 1 << 31;
-    if !request.since.names_a_feed() && has_second_page && fits && level >= COPY_START_LEVEL {
+    if !request.since.names_a_feed()
+        && has_second_page
+        && fits
+        && level >= Feature::CopyStarts.level()
+    {
         watermark.generation |= HAS_TIME | seconds << GENERATION_BITS;
     }
 }

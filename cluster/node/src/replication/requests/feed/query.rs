@@ -21,7 +21,7 @@ use annulus_net::wire::fields;
 use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::mesh::FEED_QUERY;
-use crate::metadata::upgrade::LINEARIZABLE_FEED_LEVEL;
+use crate::metadata::upgrade::Feature;
 use crate::replication::forward::{ForwardRequest, Forwards, Route};
 
 /// Most records of one request for votes.
@@ -94,7 +94,7 @@ impl FeedQuery {
         if to.node == cx.network.topology.own() {
             let (own, shard) = (cx.map.own(), cx.map.shard_of_partition(to.partition.0));
             drop(cx.mesh.forward(own, shard, FEED_QUERY, body.into(), deadline, origin));
-        } else if cx.schema.level() >= LINEARIZABLE_FEED_LEVEL {
+        } else if cx.schema.has(Feature::LinearizableFeeds) {
             let last_hop = ForwardRequest { opcode: FEED_QUERY, hops: FORWARD_HOPS_MAX - 1, body };
             drop(forwards.forward(cx, to, last_hop, deadline, origin));
         }

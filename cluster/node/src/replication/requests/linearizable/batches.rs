@@ -27,11 +27,12 @@ use annulus_net::wire::operation::Get;
 
 use crate::context::answer::{REDIS_QUEUES, Responder};
 use crate::context::{Context, TASKS_MAX};
+use crate::metadata::upgrade::Feature;
 use crate::replication::requests::linearizable::one_disk::OwnRead;
 
 use crate::context::reply::Target;
 use crate::replication::replica::{Replica, basis, voting};
-use crate::replication::requests::batching::{BATCH_BYTES_MAX, BATCH_LEVEL, OPEN_MAX, Spares};
+use crate::replication::requests::batching::{BATCH_BYTES_MAX, OPEN_MAX, Spares};
 use crate::replication::requests::linearizable::answer::{ChosenRead, answer_read};
 use crate::replication::requests::linearizable::{Begun, Keys};
 use crate::replication::requests::local_reads::{
@@ -92,7 +93,7 @@ impl ReadBatches {
     #[inline]
     pub(super) fn open<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, leader: Leader) {
         if self.open.len() < OPEN_MAX
-            && cx.schema.level() >= BATCH_LEVEL
+            && cx.schema.has(Feature::Batches)
             && !cx.network.peers.is_splitting()
             && !voting::must_sync(cx)
         {

@@ -22,13 +22,12 @@ use crate::context::Context;
 use crate::context::answer::{Origin, Responder, StoredValue};
 use crate::context::reply::{ReadKey, with_client_record};
 use crate::metadata::namespaces::Mode;
+use crate::metadata::upgrade::Feature;
 use crate::replication::requests::linearizable::operation::{
     Derived, Expiry, Increment, Operation, Write,
 };
 use crate::replication::requests::linearizable::{Keys, Slot};
 
-/// The format version from which on every node knows ADD.
-const ADD_LEVEL: u16 = 5;
 /// Most bytes of an integer in decimal.
 const INTEGER_SIZE_MAX: usize = 20;
 /// A condition that no record meets.
@@ -64,7 +63,7 @@ pub(in crate::replication) fn check_add<D: Disk, R: Runtime>(
         let what = "`add` requires a linearizable namespace; create one with `annulus ns create NAME --mode linearizable`";
         return Err(Failure::new(Status::BAD_REQUEST, what));
     }
-    if cx.schema.level() < ADD_LEVEL {
+    if !cx.schema.has(Feature::Add) {
         return Err(Failure::new(
             Status::UNSUPPORTED,
             "`add` requires format version 5; upgrade all nodes, and run `annulus finalize`",

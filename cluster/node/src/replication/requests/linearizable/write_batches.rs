@@ -38,10 +38,11 @@ use crate::context::links::Lane;
 use crate::context::reply::Target;
 use crate::context::timing::{Follower, Label};
 use crate::context::{Context, Network, TASKS_MAX};
+use crate::metadata::upgrade::Feature;
 use crate::metrics::Stage;
 use crate::replication::replica::{Replica, basis, voting};
 use crate::replication::requests::batching::{
-    BATCH_BYTES_MAX, BATCH_LEVEL, FOLLOWER_BYTES_MAX, OPEN_MAX, Spares,
+    BATCH_BYTES_MAX, FOLLOWER_BYTES_MAX, OPEN_MAX, Spares,
 };
 use crate::replication::requests::linearizable::operation::Write;
 use crate::replication::requests::linearizable::{Begun, Keys, Resend, Slot};
@@ -175,7 +176,7 @@ impl WriteBatches {
     /// A write has begun as an operation.
     #[inline]
     pub(super) fn lead<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) {
-        self.has_leader = cx.schema.level() >= BATCH_LEVEL;
+        self.has_leader = cx.schema.has(Feature::Batches);
     }
 
     /// The origin of the timed write of the batch that owns this ID.

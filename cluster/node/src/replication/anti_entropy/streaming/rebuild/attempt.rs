@@ -37,7 +37,8 @@ use crate::context::answer::PeerRequest;
 use crate::context::done::Done;
 use crate::context::{Context, TaskOwner};
 use crate::health::{Fault, is_replaced};
-use crate::metadata::namespaces::losses::{LOSSES_LEVEL, Loss, LossCause};
+use crate::metadata::namespaces::losses::{Loss, LossCause};
+use crate::metadata::upgrade::Feature;
 use crate::replication::anti_entropy::losses::Recorded;
 use crate::replication::anti_entropy::streaming::page::check_page;
 use crate::replication::anti_entropy::streaming::session::{
@@ -319,7 +320,7 @@ impl Attempt {
         self.stage = Stage::Survey { has_changed: false };
         self.losses.clear();
         self.evidence.borrow_mut().forget_records(Holes(&cx.store).void_span(self.partition));
-        if self.has_linearizable_keys(cx) && cx.schema.level() >= LOSSES_LEVEL {
+        if self.has_linearizable_keys(cx) && cx.schema.has(Feature::Losses) {
             self.fence = cx.late.begin_watch(self.range);
         }
         self.request_pages(cx)
@@ -342,7 +343,7 @@ impl Attempt {
     }
 
     fn prefix<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> Vec<u8> {
-        match cx.schema.level() >= LOSSES_LEVEL {
+        match cx.schema.has(Feature::Losses) {
             true => RebuildPrefix::Read(RebuildRead { last: self.range.last, fence: self.fence })
                 .encode(),
             false => Vec::new(),
@@ -475,7 +476,7 @@ impl Attempt {
                 }
                 return self.request_pages(cx);
             }
-            Stage::Long if cx.schema.level() < LOSSES_LEVEL || self.fence == Timestamp::ZERO => {
+            Stage::Long if !cx.schema.has(Feature::Losses) || self.fence == Timestamp::ZERO => {
                 Path::Unfenced { has_linearizable_keys: self.has_linearizable_keys(cx) }
             }
             Stage::Long => Path::Fenced,
@@ -483,7 +484,7 @@ impl Attempt {
         };
         if path != Path::Short {
             // Before format version 6, only gossip shows amnesia.
-            for page in pages.iter_mut().filter(|_| cx.schema.level() < LOSSES_LEVEL) {
+            for page in pages.iter_mut().filter(|_| !cx.schema.has(Feature::Losses)) {
                 page.has_amnesia =
                     cx.reported_faults(page.node, self.range.first).contains(Fault::Incomplete);
             }
@@ -592,7 +593,7 @@ impl Attempt {
     }
 
     fn unrecorded<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) -> Outcome {
-        match cx.schema.level() >= LOSSES_LEVEL {
+        match cx.schema.has(Feature::Losses) {
             true => Outcome::Unrecorded(std::mem::take(&mut self.losses)),
             false => Outcome::Blocked,
         }

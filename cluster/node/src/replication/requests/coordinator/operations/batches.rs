@@ -27,8 +27,9 @@ use smallvec::SmallVec;
 use crate::context::Context;
 use crate::context::reply::Target;
 use crate::metadata::namespaces::{Mode, Namespace};
+use crate::metadata::upgrade::Feature;
 use crate::replication::Replication;
-use crate::replication::requests::batching::{BATCH_BYTES_MAX, BATCH_LEVEL, OPEN_MAX, Spares};
+use crate::replication::requests::batching::{BATCH_BYTES_MAX, OPEN_MAX, Spares};
 use crate::replication::requests::coordinator::{PlacedRequest, Quorums};
 use crate::replication::requests::local_reads::ReadingBatches;
 
@@ -122,7 +123,7 @@ impl Batches {
     ) {
         let PlacedRequest { request, namespace, topology, partition, scope, hops, .. } = *placed;
         let Some(kind) = BatchKind::of(request, topology.generation(), hops) else { return };
-        if cx.schema.level() < BATCH_LEVEL
+        if !cx.schema.has(Feature::Batches)
             || namespace.mode != Mode::Lww
             || scope != Scope::All
             || topology.other_replicas(partition).is_some()

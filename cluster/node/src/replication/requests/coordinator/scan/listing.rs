@@ -18,14 +18,15 @@ use crate::context::Context;
 use crate::context::answer::Sender;
 use crate::context::quorum_page::{PageBasis, Position};
 use crate::lifecycle::SafetyRule;
-use crate::replication::replica::basis::{BASIS_LEVEL, has_merged, seen_by_reader};
+use crate::metadata::upgrade::Feature;
+use crate::replication::replica::basis::{has_merged, seen_by_reader};
 
 /// Call it before the local read. Unlike a get, a page also profits without tables, because fewer keys are sent.
 pub(super) fn take_basis<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     tracking: &Tracking,
 ) -> Option<PageBasis> {
-    (cx.schema.level() >= BASIS_LEVEL)
+    (cx.schema.has(Feature::ReadBasis))
         .then(|| PageBasis { basis: Some(tracking.basis()), placement: placement(cx) })
 }
 

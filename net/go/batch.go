@@ -64,7 +64,7 @@ func (ns *Namespace) Batch(ctx context.Context, ops []Op, opts ...Option) []Resu
 		case e.err != nil:
 			results[i].Err = e.err
 		case e.opcode == wire.OpGet:
-			results[i].Entry = newEntry(e.op.Key, e.read)
+			results[i].Entry = ns.client.newEntry(e.op.Key, e.read)
 		default:
 			results[i].Written = newWritten(e.written)
 		}

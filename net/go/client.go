@@ -60,6 +60,10 @@ type Config struct {
 	// first is slow or fails. The write can then take effect twice during its call, around another client's write.
 	RepeatWrites bool
 
+	// OmitAsOf leaves [Entry.AsOf] zero, so that reads of an unchanged key are also equal under [reflect.DeepEqual], or
+	// as JSON.
+	OmitAsOf bool
+
 	// Logger receives warnings, lost and restored nodes, and at level Debug every request, without its key or value. The
 	// default is [slog.Default].
 	Logger *slog.Logger
@@ -70,6 +74,7 @@ type Client struct {
 	cluster      *cluster.Cluster
 	timeout      time.Duration
 	repeatWrites bool
+	omitsAsOf    bool
 
 	retries, hedges budget
 	latencies       latencies
@@ -93,7 +98,7 @@ func Connect(ctx context.Context, address string, config *Config) (*Client, erro
 	if err != nil {
 		return nil, newError(ErrRefused, nil, err)
 	}
-	client := &Client{timeout: cmp.Or(config.Timeout, time.Second), repeatWrites: config.RepeatWrites}
+	client := &Client{timeout: cmp.Or(config.Timeout, time.Second), repeatWrites: config.RepeatWrites, omitsAsOf: config.OmitAsOf}
 	client.cluster, err = cluster.Connect(ctx, parsed, settings, client.timeout)
 	if err != nil {
 		return nil, connectError(err)

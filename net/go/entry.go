@@ -3,8 +3,10 @@
 package annulus
 
 import (
+	"bytes"
 	"cmp"
 	"fmt"
+	"slices"
 	"time"
 
 	"annulus.invalid/annulus/internal/wire"
@@ -67,13 +69,14 @@ type Entry struct {
 	// Context is opaque. A write with the option [WithContext] replaces the values that this read has seen.
 	Context []byte
 
-	// AsOf is a time up to which the entry reflects every acknowledged write, or zero if that is unknown.
+	// AsOf is a time up to which the entry reflects every acknowledged write, or zero if that is unknown. It advances
+	// while the key is unchanged, so compare entries with [Entry.Equal], or set [Config.OmitAsOf].
 	AsOf time.Time
 }
 
-func newEntry(key string, reply wire.GetReply) Entry {
+func (c *Client) newEntry(key string, reply wire.GetReply) Entry {
 	entry := Entry{Key: key, Context: reply.Context}
-	if reply.AsOf != 0 {
+	if reply.AsOf != 0 && !c.omitsAsOf {
 		entry.AsOf = time.UnixMilli(wire.EpochUnixMs).Add(wire.SinceEpoch(reply.AsOf))
 	}
 	for reply.Count > 0 {
@@ -88,6 +91,14 @@ func (e Entry) Value() ([]byte, error) {
 		return nil, err
 	}
 	return e.Values[0].Data, nil
+}
+
+// Equal reports whether two entries are the same except for AsOf.
+func (e Entry) Equal(other Entry) bool {
+	return e.Key == other.Key && bytes.Equal(e.Context, other.Context) &&
+		slices.EqualFunc(e.Values, other.Values, func(a, b Value) bool {
+			return a.Version == b.Version && a.Expires.Equal(b.Expires) && bytes.Equal(a.Data, b.Data)
+		})
 }
 
 // version returns the version of a linearizable key, or zero if the key is absent.

@@ -188,7 +188,7 @@ func (ns *Namespace) read(ctx context.Context, key string, op wire.Op, timeout t
 	if err := ns.execute(ctx, &r, timeout); err != nil {
 		return Entry{}, err
 	}
-	return newEntry(key, r.read), nil
+	return ns.client.newEntry(key, r.read), nil
 }
 
 func (ns *Namespace) write(ctx context.Context, op wire.Op, timeout time.Duration) (Written, error) {

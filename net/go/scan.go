@@ -210,7 +210,7 @@ func (p *pager) decode(body []byte) ([]Entry, error) {
 				return nil, err
 			}
 			if reply.Count > 0 {
-				entries = append(entries, newEntry(string(record.Key), reply))
+				entries = append(entries, p.ns.client.newEntry(string(record.Key), reply))
 			}
 		case record.Kind != wire.KindValue:
 			return nil, wire.ErrMalformed

@@ -57,7 +57,7 @@ func (w *watcher) next(ctx context.Context) (Entry, error) {
 		var pause time.Duration
 		switch {
 		case err == nil:
-			entry := newEntry(w.key, r.read)
+			entry := w.ns.client.newEntry(w.key, r.read)
 			if w.backoff = 0; !w.hasRead || entry.version() != w.version || left <= 0 {
 				w.hasRead, w.version = true, entry.version()
 				return entry, nil

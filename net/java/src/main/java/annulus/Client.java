@@ -35,6 +35,7 @@ public final class Client implements AutoCloseable {
         connectTimeout = builder.connectTimeout;
         engine = new Engine(Login.parse(builder.target, builder.sslContext), builder.dataCentre);
         engine.repeatWrites(builder.repeatsWrites);
+        engine.growCallbackThreads(builder.growsCallbackThreads);
         engine.connect(connectTimeout);
     }
 
@@ -125,6 +126,7 @@ public final class Client implements AutoCloseable {
         private long connectTimeout = 5 * Loop.SECOND;
         private String dataCentre;
         private boolean repeatsWrites;
+        private boolean growsCallbackThreads = true;
         private Supplier<SSLContext> sslContext;
 
         private Builder(String target) {
@@ -161,6 +163,15 @@ public final class Client implements AutoCloseable {
          */
         public Builder repeatWrites(boolean isEnabled) {
             repeatsWrites = isEnabled;
+            return this;
+        }
+
+        /**
+         * Lets more than 128 callbacks run at once while none of them returns. Without this, the number of threads has
+         * a fixed limit, and callbacks that wait for each other can deadlock. The default is true.
+         */
+        public Builder growCallbackThreads(boolean isEnabled) {
+            growsCallbackThreads = isEnabled;
             return this;
         }
 

@@ -12,8 +12,8 @@
  * <p>Futures complete on the client's threads. A callback may block, and may make blocking calls: the client then
  * continues on another thread, within about 20 ms. To avoid that delay, pass an executor to {@code thenApplyAsync} and
  * its relatives. While 128 callbacks are blocked, futures still complete, and further callbacks run one at a time for
- * each of up to 16 lambda expressions. The driver cannot queue the callbacks of futures that it has not created, such
- * as the result of {@code allOf}, so give those an executor if they wait for the calls of other threads.
+ * each of up to 16 lambda expressions. While none of the blocked callbacks returns, their limit doubles every 0.5 s, as
+ * far as the process can start threads. {@link annulus.Client.Builder#growCallbackThreads} turns that off.
  *
  * <h2>Cancellation</h2>
  *

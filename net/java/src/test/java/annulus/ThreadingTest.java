@@ -17,6 +17,7 @@ import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Semaphore;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Supplier;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
@@ -82,6 +83,7 @@ class ThreadingTest {
 
     @Test
     void thousandsOfBlockedCallbacksShareFewThreadsAndCanWaitForCalls() {
+        reconnectWithoutGrowth();
         CompletableFuture<byte[]> start = new CompletableFuture<>();
         CompletableFuture<CompletableFuture<?>> foreign = new CompletableFuture<>();
         namespace.updateAsync(KEY, entry -> start.join());
@@ -98,6 +100,7 @@ class ThreadingTest {
 
     @Test
     void thousandsOfCallbacksCanWaitForCompositesOfOtherCalls() throws InterruptedException {
+        reconnectWithoutGrowth();
         CompletableFuture<byte[]> start = new CompletableFuture<>();
         CompletableFuture<CompletableFuture<?>> composite = new CompletableFuture<>();
         CountDownLatch blocked = new CountDownLatch(128);
@@ -123,6 +126,21 @@ class ThreadingTest {
                 namespace.updateAsync(KEY, entry -> VALUE)));
         callbacks.forEach(CompletableFuture::join);
         assertTrue(clientThreads().size() - earlierThreads.size() < 400);
+    }
+
+    @Test
+    void callbacksAboveTheLimitCanWaitForEachOther() {
+        meetInCallbacks(() -> namespace.getAsync(KEY));
+    }
+
+    @Test
+    void callbacksOfCompositesCanWaitForEachOther() {
+        meetInCallbacks(() -> CompletableFuture.allOf(namespace.getAsync(KEY)));
+    }
+
+    @Test
+    void nestedCallbacksCanWaitForEachOther() {
+        inCallback(() -> meetInCallbacks(() -> namespace.getAsync(KEY)));
     }
 
     @Test
@@ -241,6 +259,33 @@ class ThreadingTest {
         namespace.update(KEY, entry -> namespace.update(KEY, old -> VALUE).orElseThrow());
         namespace.update(KEY, entry -> namespace.updateAsync(KEY, old -> VALUE).join().orElseThrow());
         namespace.update(KEY, entry -> inCallback(() -> namespace.update(KEY, old -> VALUE)).orElseThrow());
+    }
+
+    private void reconnectWithoutGrowth() {
+        client.close();
+        client = Client.builder(server.address()).timeout(LONG).connectTimeout(LONG).growCallbackThreads(false)
+                .connect();
+        namespace = client.namespace("default");
+    }
+
+    /** Blocks 300 callbacks until all have begun. Meanwhile, the callbacks of other calls keep returning. */
+    private Void meetInCallbacks(Supplier<CompletableFuture<?>> readOfKey) {
+        CompletableFuture<byte[]> start = new CompletableFuture<>();
+        CompletableFuture<Void> met = new CompletableFuture<>();
+        AtomicInteger missing = new AtomicInteger(300);
+        namespace.updateAsync(KEY, entry -> start.join());
+        List<CompletableFuture<Void>> callbacks = Stream.generate(() -> readOfKey.get().thenRun(() -> {
+            if (missing.decrementAndGet() == 0) {
+                met.complete(null);
+            }
+            met.join();
+        })).limit(missing.get()).toList();
+        start.complete(VALUE);
+        while (!met.isDone()) {
+            namespace.getAsync(Key.of("other")).thenApply(value -> value).join();
+        }
+        callbacks.forEach(CompletableFuture::join);
+        return null;
     }
 
     private <T> T inCallback(Supplier<T> action) {

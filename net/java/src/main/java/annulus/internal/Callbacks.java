@@ -39,6 +39,12 @@ final class Callbacks {
                 .toArray(CallbackPool[]::new);
     }
 
+    void allowGrowth(boolean isAllowed) {
+        for (CallbackPool pool : pools) {
+            pool.growth.isAllowed = isAllowed;
+        }
+    }
+
     void add(Runnable completion) {
         add(completion, null);
     }

@@ -48,6 +48,11 @@ public final class Engine {
         bounds.repeatsWrites = isEnabled;
     }
 
+    /** Must precede {@link #connect}. */
+    public void growCallbackThreads(boolean isEnabled) {
+        loop.callbacks.allowGrowth(isEnabled);
+    }
+
     /** Waits until a node has answered. After an error, the engine is closed. */
     public void connect(long timeout) {
         loop.submit(() -> loop.schedule(loop.now + timeout, () -> {

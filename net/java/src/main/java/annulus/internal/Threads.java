@@ -2,13 +2,14 @@ package annulus.internal;
 
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.Semaphore;
 import java.util.concurrent.SynchronousQueue;
 import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
 
 /** All threads of one client. {@link Workers} limits their number, and idle threads end. */
-final class Threads {
+class Threads {
     private static final AtomicInteger NUMBER = new AtomicInteger();
 
     private final Set<Thread> all = ConcurrentHashMap.newKeySet();
@@ -29,6 +30,20 @@ final class Threads {
             all.removeIf(thread -> thread.getState() == Thread.State.NEW);
             return false;
         }
+    }
+
+    /** Returns how many further tasks, up to {@code count}, can run at once. Their threads remain idle for a while. */
+    int prepare(int count) {
+        Semaphore end = new Semaphore(0);
+        int started = 0;
+        try {
+            while (started < count && tryExecute(end::acquireUninterruptibly)) {
+                started++;
+            }
+        } finally {
+            end.release(count);
+        }
+        return started;
     }
 
     void shutDown() {

@@ -12,7 +12,7 @@ final class Workers {
     private final AtomicInteger runningThreads = new AtomicInteger();
     private final AtomicBoolean isThreadStarting = new AtomicBoolean();
     private final Threads threads;
-    private final int threadsMax;
+    private volatile int threadsMax;
 
     Workers(Threads threads, int threadsMax) {
         this.threads = threads;
@@ -22,6 +22,15 @@ final class Workers {
     void execute(Runnable task) {
         queue.add(task);
         runElsewhere();
+    }
+
+    /** Only one thread at a time may call this. */
+    void changeLimit(int change) {
+        threadsMax += change;
+    }
+
+    int runningCount() {
+        return runningThreads.get();
     }
 
     /** Returns whether a thread is running tasks, and so may be blocked in one. */

@@ -63,8 +63,10 @@ mod tests;
 mod threads;
 mod timer;
 mod tls;
+mod turns;
 mod types;
 mod update;
+mod update_lines;
 mod watch;
 mod workers;
 

@@ -269,6 +269,20 @@ class Blocking(unittest.TestCase):
                 self.keys.put("none", "2", if_absent=True, if_version=None)
         self.assertEqual(self.keys.get("none"), b"1")
 
+    def test_slow_update_succeeds_among_quick_ones(self) -> None:
+        keys = self.db.namespace(create())
+        results = []
+
+        def slowly(value: bytes | None) -> str:
+            time.sleep(0.3)
+            return increment(value)
+
+        slow = threading.Thread(target=lambda: results.append(keys.update("n", slowly, timeout=60)))
+        slow.start()
+        while slow.is_alive():
+            keys.update("n", increment, timeout=60)
+        self.assertEqual(len(results), 1)
+
     def test_update_retries_keeps_expiry_and_deletes_only_on_request(self) -> None:
         keys = self.db.namespace(create())
         seen = []

@@ -128,9 +128,14 @@ impl KeyOrder {
 
     /// Adds an operation to the queue of each of these keys.
     fn enter(&self, keys: &[KeyUse], deadline: Instant) -> u64 {
+        self.enter_as(None, keys, deadline)
+    }
+
+    /// With the ID of an operation that has left, a write enters ahead of the later ones that still wait.
+    fn enter_as(&self, id: Option<u64>, keys: &[KeyUse], deadline: Instant) -> u64 {
         let mut state = self.lock();
         state.next_id += 1;
-        let id = state.next_id;
+        let id = id.unwrap_or(state.next_id);
         for &KeyUse { token, intent } in keys {
             let entry = Entry { id, is_read: intent == Intent::Read, deadline, wake: None };
             match state.queues.get_mut(&token) {
@@ -185,6 +190,12 @@ pub(super) struct OrderGuard {
     others: Vec<KeyUse>,
 }
 
+impl OrderGuard {
+    pub(super) fn rank(&self) -> u64 {
+        self.id
+    }
+}
+
 impl Drop for OrderGuard {
     fn drop(&mut self) {
         self.order.leave(self.first, self.id, self.process);
@@ -205,20 +216,27 @@ impl Client {
         intent: Intent,
         deadline: Instant,
     ) -> Result<OrderGuard> {
-        let turn = self.enter_queue(token, intent, deadline);
+        let turn = self.enter_queue(token, intent, None, deadline);
         self.wait_for_turn(&turn, deadline).await?;
         Ok(turn)
     }
 
     /// The turn of a write, if there is no need to wait for it.
     pub(super) fn try_turn(&self, token: Token, deadline: Instant) -> Option<OrderGuard> {
-        let turn = self.enter_queue(token, Intent::Write, deadline);
+        let turn = self.enter_queue(token, Intent::Write, None, deadline);
         turn.order.wait(token, turn.id, self.pool.timer.clock.now()).is_none().then_some(turn)
     }
 
-    fn enter_queue(&self, token: Token, intent: Intent, deadline: Instant) -> OrderGuard {
+    /// Enters at the end, or with the `rank` of a dropped guard.
+    pub(super) fn enter_queue(
+        &self,
+        token: Token,
+        intent: Intent,
+        rank: Option<u64>,
+        deadline: Instant,
+    ) -> OrderGuard {
         let order = Arc::clone(&self.pool.order);
-        let id = order.enter(&[KeyUse { token, intent }], deadline);
+        let id = order.enter_as(rank, &[KeyUse { token, intent }], deadline);
         OrderGuard { order, process: self.pool.process, id, first: token, others: Vec::new() }
     }
 
@@ -236,7 +254,7 @@ impl Client {
         Ok(Some(turn))
     }
 
-    async fn wait_for_turn(&self, turn: &OrderGuard, deadline: Instant) -> Result<()> {
+    pub(super) async fn wait_for_turn(&self, turn: &OrderGuard, deadline: Instant) -> Result<()> {
         let clock = &self.pool.timer.clock;
         let others = turn.others.iter().map(|key| key.token);
         let mut now = clock.now();

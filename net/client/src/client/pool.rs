@@ -42,6 +42,7 @@ use super::retry::Retry;
 use super::slots::{LIMIT_MIN, Slots};
 use super::timer::Timer;
 use super::types::{ClientOptions, Error, Result};
+use super::update_lines::Lines;
 use super::workers::Workers;
 use crate::hedging::Hedger;
 
@@ -70,6 +71,7 @@ pub(crate) struct Pool {
     retry: Mutex<Retry>,
     /// Operations in flight on each key.
     pub(super) order: Arc<KeyOrder>,
+    pub(super) update_lines: Lines,
     /// There is more than one node: their health is tracked, and requests fail over.
     many: AtomicBool,
     /// Derived from the seed; spreads clients over shards.
@@ -192,6 +194,7 @@ impl Pool {
             background: Background::default(),
             retry: Mutex::new(retry),
             order: Arc::default(),
+            update_lines: Lines::default(),
             many: AtomicBool::new(false),
             client_id,
             this: this.clone(),

@@ -17,6 +17,7 @@ mod registers;
 mod resend;
 mod scale;
 mod streams;
+mod updates;
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};

@@ -4,22 +4,15 @@
 //! Invariant: an attempt is repeated only when its write is known not to be applied. An unknown
 //! outcome is returned to the caller, because another attempt could apply the change twice.
 
-#![expect(
-    clippy::disallowed_types,
-    reason = "client threads share state; shards never run this code"
-)]
-
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use annulus_model::{Instant, Token};
+use annulus_model::Token;
 use annulus_wire::fields::Ttl;
 use annulus_wire::status::Status;
 
-use super::order::{Intent, Order, OrderGuard};
-use super::threads::lock;
-use super::timer::{Ticked, Timer};
+use super::order::Order;
+use super::turns::Turn;
 use super::types::{Error, Read, Result, WriteOptions};
 use super::{Client, Effect, Namespace};
 
@@ -28,34 +21,6 @@ const RETRY_TIME: Duration = Duration::from_secs(10);
 /// The back-off after a conflict doubles this many times. Beyond that, writers that have lost
 /// before would keep losing to those that have just begun.
 const DOUBLINGS_MAX: u32 = 4;
-/// How long the function of a blocking update may keep its turn. It could be waiting for another update of the key.
-const TURN_CALLBACK_MAX: Duration = Duration::from_millis(250);
-
-/// A turn that the timer passes on at `until`.
-struct LapsingTurn {
-    turn: Mutex<Option<OrderGuard>>,
-    until: Instant,
-}
-
-impl LapsingTurn {
-    fn during<T>(turn: &mut Option<OrderGuard>, timer: &Timer, callback: impl FnOnce() -> T) -> T {
-        let until = timer.clock.after(TURN_CALLBACK_MAX);
-        let lapsing = Arc::new(LapsingTurn { turn: Mutex::new(turn.take()), until });
-        timer.tick_until_idle(Arc::<LapsingTurn>::downgrade(&lapsing));
-        let result = callback();
-        *turn = lock(&lapsing.turn).take();
-        result
-    }
-}
-
-impl Ticked for LapsingTurn {
-    fn tick(&self, now: Instant) -> bool {
-        if now >= self.until {
-            let _passed = lock(&self.turn).take();
-        }
-        now < self.until
-    }
-}
 
 impl Namespace {
     /// Replaces the value of a key with `change(value)`, and returns the new value. `None` stands
@@ -86,7 +51,8 @@ impl Namespace {
     ///
     /// The condition and the context of `options` are replaced by those of each read. A `ttl` other
     /// than [`Ttl::Default`] replaces the key's expiry time. A `timeout` limits each request, and
-    /// also the time after which no new attempt begins.
+    /// also the time after which no new attempt begins, except that an update gets up to two late
+    /// attempts if a slow function of this client's blocking updates has delayed it.
     ///
     /// # Errors
     /// The error of `change`, after which nothing was written; otherwise as [`Namespace::update`].
@@ -141,16 +107,16 @@ impl Namespace {
     ) -> std::result::Result<Option<Vec<u8>>, E> {
         let pool = &client.pool;
         let retry_time = options.timeout.unwrap_or(RETRY_TIME.max(pool.options.timeout));
-        let deadline = client.deadline(Some(retry_time));
-        let mut turn = Some(client.turn(queue, Intent::Write, deadline).await?);
-        let mut change = |value: Option<&[u8]>| match self.order {
-            Order::Wait => LapsingTurn::during(&mut turn, &pool.timer, || change(value)),
-            Order::Hold | Order::Skip => change(value),
-        };
+        let mut turn = Turn::new(client, queue, client.deadline(Some(retry_time)));
         let read_options = options.of_read();
         let mut conflicts = 0;
         loop {
+            let attempt = turn.begin_attempt().await?;
             let read = self.read(key, &read_options).await?;
+            let mut change = |value: Option<&[u8]>| match self.order {
+                Order::Wait => turn.run_blocking(|| change(value)),
+                Order::Hold | Order::Skip => change(value),
+            };
             let value = match (read.values.as_slice(), &self.resolver) {
                 ([], _) => change(None)?,
                 ([only], _) => change(Some(&only.value))?,
@@ -173,9 +139,10 @@ impl Namespace {
                 ) => conflict,
                 Err(error) => return Err(error.into()),
             };
+            turn.note_conflict(attempt);
             let pause = pool.retry().pause(conflicts.min(DOUBLINGS_MAX));
             let until = pool.timer.clock.after(pause);
-            if until >= deadline {
+            if until >= turn.deadline() {
                 return Err(conflict.into());
             }
             let _ = pool.timer.wait_until(until).await;

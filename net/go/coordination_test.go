@@ -13,6 +13,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"annulus.invalid/annulus"
@@ -240,6 +241,24 @@ func TestUpdatesTakeTurns(t *testing.T) {
 		}
 		updates.Wait()
 		equal(t, []any{string(must(ns.Get(ctx, "k"))), r.count(wire.OpPut)}, []any{"012467", 6})
+	})
+	withRegister(t, "unless they write nothing", func(t *testing.T, r *register, ns *annulus.Namespace) {
+		var updates sync.WaitGroup
+		for i := range 1100 {
+			updates.Go(func() {
+				rejection := map[bool]error{true: errors.ErrUnsupported}[i < 1000]
+				_, err := ns.Update(ctx, "k", func(current annulus.Entry) ([]byte, error) {
+					r.sleep(20 * ms)
+					value, _ := current.Value()
+					return append(value, 'x'), rejection
+				})
+				is(t, err, rejection)
+			})
+			synctest.Wait()
+		}
+		updates.Wait()
+		// The writers take turns again after their first conflict.
+		equal(t, []any{len(must(ns.Get(ctx, "k"))), r.count(wire.OpPut) <= 200}, []any{100, true})
 	})
 	withRegister(t, "unless one waits for another", func(t *testing.T, r *register, ns *annulus.Namespace) {
 		value := must(ns.Update(ctx, "k", func(current annulus.Entry) ([]byte, error) {

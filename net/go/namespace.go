@@ -128,6 +128,7 @@ func (ns *Namespace) Add(ctx context.Context, key string, delta int64, opts ...O
 // timeout, which is 10 s by default, the error matches [ErrConditionFalse]. An error from change is returned as it is.
 //
 // A client's updates of one key take turns within that timeout. If change runs for 25 ms, the next update proceeds.
+// While the updates write nothing, they overlap.
 func (ns *Namespace) Update(
 	ctx context.Context, key string, change func(current Entry) ([]byte, error), opts ...Option,
 ) ([]byte, error) {
@@ -136,16 +137,21 @@ func (ns *Namespace) Update(
 		return nil, err
 	}
 	whole := ns.client.newCall(ctx, cmp.Or(o.timeout, max(updateTimeout, ns.client.timeout)))
-	turn := turnKey{ns.Name(), key}
-	if err := ns.client.turns.take(&whole, turn); err != nil {
-		return nil, err
-	}
-	pass := sync.OnceFunc(func() { ns.client.turns.pass(turn) })
-	defer pass()
+	turns, turn := &ns.client.turns, turnKey{ns.Name(), key}
+	hadTurn, pass := false, func() {}
+	defer func() { pass() }()
 	stepTimeout := func() time.Duration {
 		return max(1, min(cmp.Or(o.timeout, ns.client.timeout), whole.deadline-cluster.Now()))
 	}
 	for {
+		// An update that began early takes a turn after a conflict.
+		if !hadTurn {
+			if hadTurn, err = turns.take(&whole, turn); err != nil {
+				return nil, err
+			} else if hadTurn {
+				pass = sync.OnceFunc(func() { turns.pass(turn) })
+			}
+		}
 		entry, err := ns.read(ctx, key, wire.Op{Level: o.op.Level}, stepTimeout())
 		if err != nil {
 			return nil, err
@@ -165,12 +171,15 @@ func (ns *Namespace) Update(
 		op.Value, err = change(entry)
 		if lapse.Stop(); errors.Is(err, ErrDeleteKey) {
 			if len(entry.Values) == 0 {
+				turns.noteSkip(turn)
 				return nil, nil
 			}
 			op.Verb, op.Flags, op.Value = wire.OpDelete, op.Flags&^wire.WithTTL, nil
 		} else if err != nil {
+			turns.noteSkip(turn)
 			return nil, err
 		}
+		turns.noteWrite(turn)
 		if _, err = ns.write(ctx, op, stepTimeout()); err == nil {
 			return op.Value, nil
 		}

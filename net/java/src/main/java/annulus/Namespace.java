@@ -188,7 +188,8 @@ public final class Namespace {
     /**
      * Replaces a key's values with a function of them, keeps the expiry time, and returns the new value. After a
      * conflict with another write, the update starts again. In a cluster, it is exact only in a linearizable namespace.
-     * A client's updates of one key take turns, and the wait counts against their timeout.
+     * A client's updates of one key take turns, and the wait counts against their timeout. While the updates write
+     * nothing, they overlap.
      *
      * @param function returns the new value, or null to delete the key; runs on the calling thread, possibly many times
      * @throws ConditionFailedException if conflicts persist until the {@linkplain Client.Builder#updateTimeout timeout}

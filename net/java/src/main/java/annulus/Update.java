@@ -36,7 +36,7 @@ final class Update {
     private final Function<Entry, byte[]> function;
     private final WriteOptions expiry;
     private final long deadline;
-    private final Gate turn;
+    private volatile Gate turn;
     private Executor executor;
     private boolean isBlocking;
     private int conflicts;
@@ -53,7 +53,11 @@ final class Update {
             throw new IllegalArgumentException("invalid options: update sets the condition and the context itself");
         }
         deadline = Loop.time() + namespace.updateTimeout;
-        turn = new Gate(namespace.engine, namespace.entry, new Turn(key), Order.HOLD, slack());
+        turn = newTurn();
+    }
+
+    private Gate newTurn() {
+        return new Gate(namespace.engine, namespace.entry, new Turn(key), Order.HOLD, slack());
     }
 
     /**
@@ -138,6 +142,9 @@ final class Update {
         namespace.engine.submit(lapse).thenRun(turn::open);
         try {
             return function.apply(entry);
+        } catch (RuntimeException e) {
+            turn.noteSkip();
+            throw e;
         } finally {
             lapse.future.cancel(false);
         }
@@ -147,9 +154,11 @@ final class Update {
         byte[] value = callBack(entry);
         Value latest = entry.values().stream().max(Comparator.comparing(Value::version)).orElse(null);
         if (value == null && latest == null) {
+            turn.noteSkip();
             result.complete(Optional.empty());
             return;
         }
+        turn.noteWrite();
         WriteOptions options = (value == null ? WriteOptions.NONE : expiry).context(entry.context());
         options = latest == null ? options.ifAbsent() : options.ifVersion(latest.version());
         if (value != null && latest != null && expiry.expiry == WriteOptions.Expiry.DEFAULT) {
@@ -177,7 +186,10 @@ final class Update {
 
     private boolean readAgain() {
         long slack = slack();
-        if (slack > 0) {
+        if (slack > 0 && turn.isEarly()) {
+            turn = newTurn();
+            pass(turn, () -> read(0));
+        } else if (slack > 0) {
             read(ThreadLocalRandom.current().nextLong(Math.min(slack, 2 * MS << Math.min(conflicts++, 7))));
         }
         return slack > 0;

@@ -261,6 +261,19 @@ class ThreadingTest {
         namespace.update(KEY, entry -> inCallback(() -> namespace.update(KEY, old -> VALUE)).orElseThrow());
     }
 
+    @Test
+    void updatesThatWriteNothingOverlap() {
+        AtomicInteger runs = new AtomicInteger();
+        AtomicInteger overlapMax = new AtomicInteger();
+        // A round shows nothing if the updates end faster than this thread starts them.
+        while (overlapMax.get() < 8) {
+            Stream.generate(() -> namespace.unordered().updateAsync(KEY, entry -> {
+                overlapMax.accumulateAndGet(server.received.size() - runs.incrementAndGet(), Math::max);
+                throw new ArithmeticException();
+            })).limit(200).toList().forEach(update -> assertInstanceOf(ArithmeticException.class, errorOf(update)));
+        }
+    }
+
     private void reconnectWithoutGrowth() {
         client.close();
         client = Client.builder(server.address()).timeout(LONG).connectTimeout(LONG).growCallbackThreads(false)

@@ -209,6 +209,10 @@ final class Dispatcher {
         releaseKey(gate);
     }
 
+    void noteSkip(Gate gate) {
+        gate.namespace.order.noteSkip(gate, resume);
+    }
+
     void sweep() {
         if (loop.now < nextSweepAt) {
             return;

@@ -8,11 +8,16 @@ import java.util.function.Consumer;
 
 /** Holds a call back until the earlier calls on its key have ended, unless both are reads (rules 33 and 38). */
 final class KeyOrder {
+    /** Updates that write nothing cannot conflict. After this many in a row, each lets some others begin early. */
+    private static final int SKIPS_MIN = 4;
+    private static final int EARLY_PER_SKIP = 2;
+
     private final Map<Object, Line> lines = new HashMap<>();
 
     /** The calls on one key. A line exists only while a call holds the key. */
     static final class Line {
         private int holders;
+        private int skips;
         private boolean isExclusive;
         private Set<Call<?>> waiting;
 
@@ -68,6 +73,28 @@ final class KeyOrder {
             call.awaitedLine = null;
             line.waiting.remove(call);
             line.resumeWaiting(resume);
+        }
+    }
+
+    void noteWrite(Gate gate) {
+        Line line = lines.get(gate.key);
+        if (line != null) {
+            line.skips = 0;
+        }
+    }
+
+    /** Only gates may wait in the line. */
+    void noteSkip(Gate gate, Consumer<Call<?>> resume) {
+        Line line = lines.get(gate.key);
+        if (line == null || ++line.skips < SKIPS_MIN || line.waiting == null) {
+            return;
+        }
+        for (int i = 0; i < EARLY_PER_SKIP && !line.waiting.isEmpty(); i++) {
+            Gate next = (Gate) line.waiting.iterator().next();
+            line.waiting.remove(next);
+            next.awaitedLine = null;
+            next.isEarly = true;
+            resume.accept(next);
         }
     }
 

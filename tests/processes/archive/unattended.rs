@@ -98,7 +98,7 @@ fn moved_shard_keeps_its_journal() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "needs root"]
 fn directories_that_are_linked_to_another_file_system_have_backups_and_snapshots() {
     let dir = scratch();
     let [target, other, data] = ["target", "other", "a"].map(|it| dir.path().join(it));

@@ -2,6 +2,7 @@
 # The steps of .ci/tiers/steps.py that need more than one command. Every step runs in a shell that has read this file.
 set -euo pipefail
 source .ci/tools.sh
+source .ci/host.sh
 
 target="$(realpath -m "${CARGO_TARGET_DIR:-target}")"
 built="$target/debug"
@@ -13,8 +14,10 @@ cargo_tool() {
     PATH="$cache/$1-$2/bin:$PATH"
 }
 
+need_cargo_deny() { conda_tool cargo-deny=0.19.0 || cargo_tool cargo-deny 0.19.0; }
+
 check_licences() {
-    conda_tool cargo-deny=0.19.0 || cargo_tool cargo-deny 0.19.0
+    need_cargo_deny
     cargo deny --workspace --locked check licenses
 }
 
@@ -62,10 +65,10 @@ save_dependencies() (
 use_releases() {
     [ -z "${ANNULUS_RELEASED:-}" ] || return 0
     local format name packed
-    need zstd
     for ((format = 1; ; format++)); do
         packed="$releases/format-$format/annulus.zst"
         [ -f "$packed" ] || break
+        need zstd
         name="format-$format-$(digest <"$packed")"
         cached "$name" unpack_release "$packed"
         export ANNULUS_RELEASED+="${ANNULUS_RELEASED:+:}$cache/$name/annulus"
@@ -75,44 +78,56 @@ use_releases() {
 unpack_release() { mkdir "$2" && zstd -dq "$1" -o "$2/annulus" && chmod +x "$2/annulus"; }
 
 check_released_data() {
-    if [ -f "$releases/check.sh" ]; then
-        need zstd
-        bash "$releases/check.sh" "$built/annulus"
-    else
-        echo "*** SKIPPED released data: $releases/check.sh not found; set RELEASES_DIR"
-    fi
+    has_released_data
+    need zstd
+    bash "$releases/check.sh" "$built/annulus"
 }
 
 # Runs the ignored tests of all test programs that have no step of their own.
 extended_unit_tests() {
-    local programs
+    local programs skips=()
+    skip_unless io_uring has_io_uring
+    skip_unless "direct I/O" has_direct_io
     programs="$(cargo metadata --no-deps --format-version 1 | python3 -c '
 import json, sys
 targets = [it for package in json.load(sys.stdin)["packages"] for it in package["targets"] if it["test"]]
 options = {f"--{kind}=" + it["name"] for it in targets for kind in it["kind"] if kind not in ("lib", "proc-macro")}
 print(*options - {"--test=processes", "--test=simulation"})')"
     # shellcheck disable=SC2086
-    cargo test --workspace --no-fail-fast --lib $programs -- --ignored
+    cargo test --workspace --no-fail-fast --lib $programs -- --ignored "${skips[@]}"
 }
 
 # extended_process_tests [FILTER...]
 extended_process_tests() { ignored_process_tests --skip intermediate_releases "$@"; }
 
 ignored_process_tests() {
-    local runner=()
-    need curl ip:iproute2 mkfs.ext4:e2fsprogs openssl redis-server
-    compgen -G '/var/lib/apt/lists/*_Packages*' >/dev/null || locked apt as_root apt-get update -qq
+    local runner=() as_tests=() skips=()
+    if [ "$(id -u)" != 0 ] && as_root true 2>/dev/null; then
+        runner=(--config "target.'cfg(unix)'.runner = 'sudo -n --preserve-env'")
+        as_tests=(as_root)
+    fi
+    skip_unless root has_root_and_its_tools
+    skip_unless "user namespaces" has_user_namespaces "${as_tests[@]}"
+    skip_unless ptrace has_ptrace "${as_tests[@]}"
+    skip_unless io_uring has_io_uring
+    skip_unless "openssl and python3" need openssl
+    skip_unless redis-server need redis-server
+    skip_unless "apt's package lists" has_package_lists
+    skip_unless "the released programs in ANNULUS_RELEASED" has_released_programs
     use_releases
     ulimit -S -n hard
-    [ "$(id -u)" = 0 ] || runner=(--config "target.'cfg(unix)'.runner = 'sudo -n --preserve-env'")
-    cargo test "${runner[@]}" --workspace --test processes -- --ignored "$@"
+    cargo test "${runner[@]}" --workspace --test processes -- --ignored "${skips[@]}" "$@"
 }
+
+has_root_and_its_tools() { has_root && has_loop_devices && need curl ip:iproute2 mkfs.ext4:e2fsprogs openssl; }
 
 # The two excluded tests examine io_uring itself.
 tests_without_io_uring() {
+    local skips=()
+    skip_unless "direct I/O" has_direct_io
     tests/without_io_uring.py cargo test --workspace --no-fail-fast --quiet --lib --test processes -- --include-ignored \
         driver:: kill_nine:: three_nodes:: drivers:: \
-        --skip sleep_counts_as_iowait --skip blocked_file_operations_leave_a_worker
+        --skip sleep_counts_as_iowait --skip blocked_file_operations_leave_a_worker "${skips[@]}"
 }
 
 # A failure is a bug, but possibly an old one, so only `.ci/run release` fails for a new seed.

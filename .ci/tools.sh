@@ -4,11 +4,21 @@
 # A caller may use a function as a condition, where `set -e` has no effect, so each one returns its errors explicitly.
 
 cache="${XDG_CACHE_HOME:-$HOME/.cache}/annulus-ci"
+EXIT_MISSING=77
+
+# missing 'WHAT: ADVICE': reports that the host lacks something. Never use it for an attempt that failed, such as a
+# download: outside CI, .ci/run accepts a step that ends with this status.
+missing() {
+    echo "*** MISSING $1" >&2
+    return "$EXIT_MISSING"
+}
 
 # as_root COMMAND...
 as_root() {
     if [ "$(id -u)" = 0 ]; then "$@"; else sudo -n "$@"; fi
 }
+
+can_install() { command -v apt-get >/dev/null && as_root true 2>/dev/null; }
 
 # locked NAME COMMAND...: runs the command in a subshell, while no other process runs one under that name.
 locked() (
@@ -19,12 +29,14 @@ locked() (
 
 # need PROGRAM...: installs Debian's packages of the missing programs or files. `program:package` if the names differ.
 need() {
-    local program missing=()
+    local program packages=()
     for program in "$@"; do
         PATH="$PATH:/usr/sbin" command -v "${program%:*}" >/dev/null || [[ "$program" = /* && -e "${program%:*}" ]] ||
-            missing+=("${program#*:}")
+            packages+=("${program#*:}")
     done
-    [ "${#missing[@]}" = 0 ] || locked apt install_packages "${missing[@]}"
+    [ "${#packages[@]}" != 0 ] || return 0
+    can_install || missing "${packages[*]}: install Debian's packages with these names, or their equivalents" || return
+    locked apt install_packages "${packages[@]}"
 }
 
 install_packages() {
@@ -70,10 +82,16 @@ conda_tool() {
         PATH="$cache/$name/bin:$PATH"
 }
 
+# need_from_conda NAME SPEC: the same for a tool that has no other source.
+need_from_conda() {
+    command -v micromamba >/dev/null || missing "$1: install it, or micromamba" || return
+    conda_tool "$2"
+}
+
 # Puts Go 1.26 or later on PATH. The driver needs only 1.23, but staticcheck needs more.
 need_go() {
-    [[ "$(go list -f '{{context.ReleaseTags}}' unsafe 2>/dev/null)" = *go1.26* ]] || conda_tool go-nocgo=1.26 ||
-        { echo "cannot test the Go driver: install Go 1.26 or later, or micromamba" >&2 && return 1; }
+    [[ "$(go list -f '{{context.ReleaseTags}}' unsafe 2>/dev/null)" = *go1.26* ]] ||
+        need_from_conda "Go 1.26 or later" go-nocgo=1.26
 }
 
 # Puts staticcheck on PATH. It cannot read the packages of a newer Go than the one that compiled it.

@@ -1,6 +1,6 @@
 """The command line of .ci/run.
 
-Invariant: the exit code is 0 only if every step of the tier has passed.
+Invariant: the exit code is 0 only if every step of the tier has passed, or has skipped only what skips.py accepts.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ from pathlib import Path
 from . import changes, runner, sources
 from .release import SOAK_S, Progress, long_steps, soak_step
 from .runner import Lane, Outcome, Result, RunError, Step
+from .skips import Policy
 from .steps import BUILD, QUICK, RELEASE_ONLY, STEPS
 
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or "target")
 LOGS = TARGET / "ci"
 # The lines of a log that the summary repeats.
-NOTABLE = re.compile(r"^(?:.*\*\*\* (?:SKIPPED|WARNING)|FAILED: |test \S+ \.\.\. FAILED).*", re.MULTILINE)
+NOTABLE = re.compile(r"^(?:.*\*\*\* (?:MISSING|SKIPPED|WARNING)|FAILED: |test \S+ \.\.\. FAILED).*", re.MULTILINE)
 PANIC = re.compile(r"^thread .* panicked at .*\n.{0,300}", re.MULTILINE)
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
@@ -42,7 +43,7 @@ def main() -> int:
             if arguments.tier == "release":
                 print("then seeds for each scenario, new property test cases, and each fuzz target")
             return 0
-        with Run() as run:
+        with Run(Policy.of(arguments.tier, os.environ)) as run:
             return 0 if (run.release(steps) if arguments.tier == "release" else run.steps(steps)) else 1
     except KeyboardInterrupt:
         print("interrupted" + ("; run it again to resume" if arguments.tier == "release" else ""), file=sys.stderr)
@@ -102,6 +103,9 @@ def steps_of(arguments: argparse.Namespace) -> list[Step]:
 class Run:
     """Owns the directory of the logs, and prints a summary at the end."""
 
+    def __init__(self, policy: Policy) -> None:
+        self.policy = policy
+
     def __enter__(self) -> Run:
         LOGS.mkdir(parents=True, exist_ok=True)
         self.lock = (LOGS / "lock").open("w")
@@ -120,8 +124,13 @@ class Run:
         print("\n== summary")
         for result in sorted(self.results, key=lambda it: it.outcome is not Outcome.PASSED):
             print(result, *NOTABLE.findall(result.output)[:20], sep="\n    ")
-            if result.outcome is not Outcome.PASSED:
+            if not self.accepts(result):
                 print(*PANIC.findall(result.output)[:8], f"    see {LOGS / result.step.name}.log", sep="\n")
+        skipped = [result for result in self.results if result.outcome is Outcome.SKIPPED]
+        if accepted := [result.step.name for result in skipped if self.accepts(result)]:
+            print(f"Skipped in whole or in part, because this host lacks something: {', '.join(accepted)}")
+        if refused := [result.step.name for result in skipped if not self.accepts(result)]:
+            print(f"Skipped in whole or in part, which fails this run: {', '.join(refused)}")
         if missing := self.planned - self.resumed - len(self.results):
             print(f"Steps that did not run to their end: {missing}")
         if edited := self.watch.edited():
@@ -134,8 +143,13 @@ class Run:
     def passed(self) -> int:
         return self.resumed + sum(result.outcome is Outcome.PASSED for result in self.results)
 
+    def accepts(self, result: Result) -> bool:
+        if result.outcome is Outcome.SKIPPED:
+            return self.policy.accepts(result.output)
+        return result.outcome is Outcome.PASSED
+
     def steps(self, steps: Sequence[Step], progress: Progress | None = None) -> bool:
-        """Runs the steps that have not passed yet, and returns whether all steps so far have passed."""
+        """Runs the steps that have not passed yet, and returns whether all steps so far are accepted."""
 
         def report(result: Result) -> None:
             self.results.append(result)
@@ -150,7 +164,7 @@ class Run:
         self.planned += len(steps)
         self.resumed += len(steps) - len(left)
         runner.run(left, LOGS, self.lock.fileno(), report)
-        return self.passed() == self.planned
+        return self.resumed + sum(map(self.accepts, self.results)) == self.planned
 
     def release(self, steps: Sequence[Step]) -> bool:
         progress = Progress(LOGS / "release.json")

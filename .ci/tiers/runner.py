@@ -1,6 +1,6 @@
 """Runs steps, and reports the result, the wall time and the CPU time of each.
 
-Invariant: a step passes only if it exits with 0 and reports no skipped test.
+Invariant: a step passes only if it exits with 0 and reports no skipped test and nothing missing.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+
+from . import skips
 
 STOP_GRACE_S = 10
 
@@ -125,10 +127,10 @@ class Job:
         output = self.log.read_text(errors="replace")
         if is_late:
             outcome = Outcome.TIMED_OUT
-        elif status != 0:
-            outcome = Outcome.FAILED
+        elif skips.is_skip(self.process.returncode, output):
+            outcome = Outcome.SKIPPED
         else:
-            outcome = Outcome.SKIPPED if "*** SKIPPED" in output else Outcome.PASSED
+            outcome = Outcome.PASSED if status == 0 else Outcome.FAILED
         return Result(self.step, outcome, wall_s, usage.ru_utime + usage.ru_stime, output)
 
 

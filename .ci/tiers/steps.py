@@ -7,8 +7,10 @@ def crates(*directories: str) -> tuple[str, ...]:
     return tuple(f"{directory}/{name}" for directory in directories for name in ("*.rs", "*Cargo.toml"))
 
 
-def client_suite(name: str, *paths: str) -> Step:
-    command = f'use_releases; tests/clients/run.sh "$built/annulus" {name}'
+def client_suite(name: str, *paths: str, probe: str = "") -> Step:
+    """`probe` explains the skips of the suite's tests."""
+    command = f"{probe} || true; " if probe else ""
+    command += f'use_releases; tests/clients/run.sh "$built/annulus" {name}'
     return Step(f"clients-{name}", Lane.MAIN, command, ("tests/clients/*", *paths))
 
 
@@ -44,7 +46,7 @@ UNCHECKED = (
     "tests/vm/*",
 )
 # These paths select all steps, although they match some.
-SHARED = (".ci/tiers/steps.py", ".ci/tiers/runner.py")
+SHARED = (".ci/tiers/steps.py", ".ci/tiers/runner.py", ".ci/tiers/skips.py")
 
 BUILD = Step("build", Lane.FIRST, "build")
 TIDY = Step(
@@ -94,7 +96,7 @@ STEPS = (
     ),
     EXTENDED_PROCESSES,
     Step("released-data", Lane.MAIN, "check_released_data", STORAGE),
-    client_suite("python", *WHEEL),
+    client_suite("python", *WHEEL, probe="has_released_programs"),
     client_suite("go", *PROTOCOL, "net/go/*", "docs/using/go.md", *DRIVER_INPUTS),
     client_suite("java", *PROTOCOL, "net/java/*", "docs/using/java.md", *DRIVER_INPUTS),
     client_suite("rust", *RUST_DRIVER, "docs/using/rust.md"),
@@ -106,7 +108,7 @@ STEPS = (
     Step(
         "containers",
         Lane.MAIN,
-        'tests/containers/run.sh "$built"',
+        'has_root; tests/containers/run.sh "$built"',
         (
             "tests/containers/*",
             "tests/src/bin/verified_load.rs",
@@ -120,14 +122,14 @@ STEPS = (
     Step(
         "package",
         Lane.MAIN,
-        'tests/package.sh "$built"',
+        'has_root; tests/package.sh "$built"',
         ("tests/package.sh", "tests/debian.sh", "tuning/package/*", "src/cli/extras.rs", "LICENSE-*"),
     ),
     # In the build directory: the checks count reads from a disk, and TMPDIR may be in memory.
     Step(
         "growth",
         Lane.MAIN,
-        'need ip:iproute2; python3 -B bench/growth --check --bin "$built" --dir "$built"',
+        'need ip:iproute2; has_user_namespaces || true; python3 -B bench/growth --check --bin "$built" --dir "$built"',
         ("bench/growth/*.py", "bench/launcher.py"),
     ),
     Step(
@@ -141,7 +143,13 @@ STEPS = (
     Step("licences", Lane.IDLE, "check_licences", ("*/Cargo.toml", ".cargo/deny.toml"), needs_build=False),
     Step("rivals", Lane.IDLE, "check_rivals", ("bench/rivals/cassandra/*", "bench/rivals/etcd/*"), needs_build=False),
     Step("alerts", Lane.IDLE, "check_alerts", ("tuning/alerts*",), needs_build=False),
-    Step("tiers", Lane.MAIN, "PYTHONPATH=.ci python3 -B .ci/tests/test_tiers.py", (".ci/*.py",), needs_build=False),
+    Step(
+        "tiers",
+        Lane.MAIN,
+        "PYTHONPATH=.ci python3 -B -m unittest discover --start-directory .ci/tests",
+        (".ci/*.py",),
+        needs_build=False,
+    ),
     Step(
         "clippy",
         Lane.IDLE,
@@ -171,7 +179,7 @@ STEPS = (
 RELEASE_ONLY = (
     client_suite("frameworks"),
     Step("intermediate-releases", Lane.MAIN, "ignored_process_tests intermediate_releases"),
-    Step("vm", Lane.MAIN, 'tests/vm/run.sh "$built"'),
+    Step("vm", Lane.MAIN, 'has_root; tests/vm/run.sh "$built"'),
     Step("ycsb", Lane.MAIN, 'bench/ycsb/check.sh "$built/annulus"'),
 )
 

@@ -61,8 +61,7 @@ use_wheel() {
 use_npm_packages() {
     local name
     { node -e 'process.exit(parseInt(process.versions.node) >= 20 ? 0 : 1)' && command -v npm; } &>/dev/null ||
-        conda_tool nodejs=24 ||
-        { echo "cannot run the JavaScript clients: install Node.js 20 or later and npm, or micromamba" >&2 && exit 1; }
+        need_from_conda "Node.js 20 or later with npm" nodejs=24
     name="npm-$(cat "$here"/package{,-lock}.json | digest)"
     cached "$name" install_npm_packages
     ln -s "$cache/$name/node_modules" .
@@ -71,6 +70,16 @@ use_npm_packages() {
 install_npm_packages() (
     mkdir "$1" && cp "$here"/package{,-lock}.json "$1" && cd "$1" && npm ci --ignore-scripts --no-audit --no-fund
 )
+
+# need_jdk VERSION: ends the suite if net/java/check.sh could neither find nor install that JDK.
+need_jdk() {
+    local release
+    for release in /usr/lib/jvm/*/release; do
+        if [ -x "${release%/*}/bin/javac" ] && grep -qs "^JAVA_VERSION=\"$1[.\"]" "$release"; then return; fi
+    done
+    command -v micromamba >/dev/null || { can_install && apt-cache show "openjdk-$1-jdk-headless" &>/dev/null; } ||
+        missing "JDK $1: install it in /usr/lib/jvm, or micromamba"
+}
 
 # check_driver LANGUAGE [--build]: leaves the test program $work/drivers/driver-LANGUAGE.
 check_driver() { timeout --kill-after=10 900 "$root/net/$1/check.sh" "${@:2}" "$annulus" "$work/drivers"; }
@@ -92,6 +101,8 @@ suite_go() {
 }
 
 suite_java() {
+    need_jdk 17
+    need_jdk 25
     check_driver java
     "$annulus" conformance -- "$work/drivers/driver-java"
 }
@@ -115,6 +126,7 @@ suite_rust() {
 use_drivers() {
     use_wheel "$root/.ci/requirements.txt"
     need_go
+    need_jdk 17
     for language in go java; do
         [ -x "$work/drivers/driver-$language" ] || check_driver "$language" --build
     done

@@ -21,6 +21,25 @@ check_licences() {
     cargo deny --workspace --locked check licenses
 }
 
+# Reads a clone of the RustSec database, and never fetches it: the result must not depend on the network.
+check_advisories() {
+    # cargo-deny derives this name from the database's URL.
+    local name=advisory-db-3157b0e258782691 parent="$target/advisories" manifest failed=0
+    local database="${ADVISORY_DB:-$HOME/.cargo/advisory-dbs/$name}"
+    [ -n "${ADVISORY_DB:-}" ] || [ -d "$database" ] ||
+        missing "advisory database: run \`cargo deny fetch db\`, or set ADVISORY_DB to a clone of RustSec's advisory-db"
+    [ -d "$database/crates" ] || { echo "$database is not a clone of the advisory database" >&2 && exit 1; }
+    need_cargo_deny
+    mkdir -p "$parent"
+    ln -sfn "$(realpath "$database")" "$parent/$name"
+    for manifest in Cargo.toml net/python/Cargo.toml; do
+        echo "== $manifest"
+        ADVISORY_DB_PARENT="$parent" cargo deny --manifest-path "$manifest" --workspace --locked \
+            check --config .cargo/deny.toml --disable-fetch advisories || failed=1
+    done
+    return "$failed"
+}
+
 check_alerts() {
     need promtool:prometheus
     promtool check rules tuning/alerts.yml

@@ -81,6 +81,18 @@ class Probes(InRun):
     def test_failed_installation_from_conda_is_a_failure(self) -> None:
         self.assertEqual(self.accepted_by("micromamba() { false; }; need_from_conda a b"), set())
 
+    def test_advisory_database_is_missing_only_if_none_is_named(self) -> None:
+        passed, output = self.run_step(f"HOME={self.dir}; check_advisories", Policy.ONLY_ADVISORIES, ADVISORY_DB="")
+        self.assertTrue(passed)
+        self.assertIn("MISSING advisory database", output)
+        self.assertFalse(self.run_step("check_advisories", ADVISORY_DB=f"{self.dir}/none")[0])
+
+    def test_advisory_in_either_lock_file_fails(self) -> None:
+        (self.dir / "crates").mkdir()
+        for manifest in "Cargo.toml", "net/python/Cargo.toml":
+            tools = f'need_cargo_deny() {{ true; }}; cargo() {{ [ "$3" != {manifest} ]; }}; target={self.dir}'
+            self.assertFalse(self.run_step(f"{tools}; check_advisories", ADVISORY_DB=str(self.dir))[0])
+
     def test_failed_probe_is_a_failure(self) -> None:
         self.assertEqual(self.accepted_by("skip_unless root false"), set())
 

@@ -141,6 +141,13 @@ STEPS = (
     Step("ledger", Lane.IDLE, 'need valgrind; "$built/ledger" --check', (*SIMULATED, "bench/ledger.txt", "*/build.rs")),
     Step("python-lints", Lane.IDLE, ".ci/python", ("*.py", "*.pyi"), needs_build=False),
     Step("licences", Lane.IDLE, "check_licences", ("*/Cargo.toml", ".cargo/deny.toml"), needs_build=False),
+    Step(
+        "advisories",
+        Lane.IDLE,
+        "check_advisories",
+        ("*/Cargo.toml", "net/python/Cargo.lock", ".cargo/deny.toml"),
+        needs_build=False,
+    ),
     Step("rivals", Lane.IDLE, "check_rivals", ("bench/rivals/cassandra/*", "bench/rivals/etcd/*"), needs_build=False),
     Step("alerts", Lane.IDLE, "check_alerts", ("tuning/alerts*",), needs_build=False),
     Step(

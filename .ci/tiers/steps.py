@@ -185,6 +185,8 @@ STEPS = (
 # Too slow for the full run. The VM is emulated.
 RELEASE_ONLY = (
     client_suite("frameworks"),
+    *(client_suite(f"api-{driver}") for driver in ("go", "java")),
+    *(client_suite(f"released-{driver}") for driver in ("rust", "python", "go", "java")),
     Step("intermediate-releases", Lane.MAIN, "ignored_process_tests intermediate_releases"),
     Step("vm", Lane.MAIN, 'has_root; tests/vm/run.sh "$built"'),
     Step("ycsb", Lane.MAIN, 'bench/ycsb/check.sh "$built/annulus"'),

@@ -5,7 +5,7 @@ usage() {
     cat >&2 <<'USAGE'
 usage: tests/clients/run.sh PROGRAM [SUITE...]
 
-PROGRAM is the `annulus` of `cargo test --workspace --no-run`. All suites but the last two run by default.
+PROGRAM is the `annulus` of `cargo test --workspace --no-run`. The suites up to `restart` run by default.
 
   python      the wheel, its tests, the conformance kit, and a comparison of items with SQLite
   go          the Go driver's lints and tests, and the conformance kit
@@ -18,6 +18,13 @@ PROGRAM is the `annulus` of `cargo test --workspace --no-run`. All suites but th
   restart     Redis clients of Python and Node.js through a rolling restart
   frameworks  the same for Jedis, Lettuce, Spring Boot, go-redis and rueidis
   soak        all four drivers, backups and repeated faults for SOAK_SECONDS (default 1800)
+
+These suites check each release in releases.txt, or the commits in ONLY_RELEASES:
+
+  released-rust, released-python, released-go, released-java
+              the release's tests and examples, with today's driver and server
+  api-go, api-java
+              the driver's API, compared with that of the release
 USAGE
     exit 2
 }
@@ -234,14 +241,22 @@ suite_pages() {
         "$root/net/python/README.md"
 }
 
+stop_jobs() {
+    jobs -p | xargs -r kill 2>/dev/null || true
+    wait
+}
+
 # Each suite has its own directory, environment and background processes.
 run_suite() (
-    trap 'jobs -p | xargs -r kill 2>/dev/null || true; wait' EXIT
+    trap stop_jobs EXIT
     cd "$(mktemp -d -p "$work")"
     began=$SECONDS
     "suite_$1"
     echo "ok suite $1 ($((SECONDS - began)) s)"
 )
+
+here="$(cd "$(dirname "$0")" && pwd)"
+source "$here/released.sh"
 
 [ -x "${1:-}" ] || usage
 annulus="$(realpath "$1")"
@@ -250,7 +265,6 @@ shift
 [ $# -gt 0 ] || set -- python go java rust faults redis bucket pages restart
 for suite in "$@"; do declare -F "suite_$suite" >/dev/null || usage; done
 
-here="$(cd "$(dirname "$0")" && pwd)"
 root="$(realpath "$here/../..")"
 source "$root/.ci/tools.sh"
 [ -z "${CARGO_TARGET_DIR:-}" ] || CARGO_TARGET_DIR="$(realpath -m "$CARGO_TARGET_DIR")"

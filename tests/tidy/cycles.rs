@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::syntax::tokens_of;
 use crate::{Source, assert_none, code_of, sources};
 
 /// The cycles that remain to be removed, each as its folder and its members. Do not add to the list.
@@ -54,6 +53,18 @@ struct Scanned {
     paths: Vec<ModulePath>,
     /// Its child modules that only tests compile.
     test_modules: Vec<ModulePath>,
+}
+
+/// Splits code into words, `::`, and other single characters.
+fn tokens_of(code: &str) -> Vec<&str> {
+    let (mut tokens, mut rest) = (Vec::new(), code.trim_start());
+    while !rest.is_empty() {
+        let word = rest.find(|it: char| !it.is_alphanumeric() && it != '_').unwrap_or(rest.len());
+        let length = if rest.starts_with("::") { 2 } else { word.max(1) };
+        tokens.push(&rest[..length]);
+        rest = rest[length..].trim_start();
+    }
+    tokens
 }
 
 /// Reads the path or the tree of a `use` at the start of `tokens`. Returns the remaining tokens.

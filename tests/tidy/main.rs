@@ -9,7 +9,6 @@
 mod cycles;
 mod manual;
 mod public_items;
-mod syntax;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -114,7 +114,9 @@ fn public_item_scanner_lists_what_programs_can_name() {
         }
         #[doc(hidden)] pub mod internal { pub use crate::run::{Job, Shared}; }
         pub use run::{Job, run};
-        macro_rules! table { ($name:ident; $($row:ident: $type:ty;)*) => { pub struct $name { $(pub $row: $type),* } }; }
+        macro_rules! table {
+            ($name:ident; $($row:ident: $type:ty;)*) => { pub struct $name { $(pub $row: $type),* } };
+        }
         table! { Counts; gets: u8; puts: u16; }";
     let expected = [
         "a mod",
@@ -194,6 +196,7 @@ fn public_signature_changes_are_reported() {
 fn public_signatures_ignore_formatting_names_and_private_modules() {
     let before = "
         pub struct Key { pub a: u8, pub b: u8, c: u8 }
+        #[non_exhaustive] pub struct Open {}
         mod hidden { pub struct Token; }
         impl Key {
             pub fn get<T>(self, key: Key, each: fn(u8), token: hidden::Token)
@@ -201,6 +204,7 @@ fn public_signatures_ignore_formatting_names_and_private_modules() {
         }";
     let after = "
         pub use moved::Key;
+        #[non_exhaustive] pub struct Open { private: u8 }
         mod moved {
             pub struct Key { d: u16, pub b: u8, pub a: u8 }
             pub struct Token;

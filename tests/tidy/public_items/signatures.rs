@@ -73,7 +73,7 @@ fn lines_of(item: &Item) -> Vec<String> {
     [vec![format!(" {own}")], members].concat()
 }
 
-/// Private fields are mentioned, because they prevent programs from constructing the type.
+/// Private fields are mentioned if only they prevent programs from constructing the type.
 fn structure(
     keyword: &impl ToTokens,
     attributes: &[Attribute],
@@ -83,6 +83,7 @@ fn structure(
     let (public, private): (Vec<_>, Vec<_>) =
         compiled(fields).enumerate().partition(|(_, it)| is_public(&it.vis));
     let shape = match fields {
+        _ if !exhaustiveness(attributes).is_empty() => exhaustiveness(attributes),
         _ if !private.is_empty() => " (private fields)",
         Fields::Unit => " (unit)",
         _ => "",
@@ -91,7 +92,7 @@ fn structure(
         let name = field.ident.as_ref().map_or(index.to_string(), ToString::to_string);
         format!(".{name} field: {}", text(&field.ty))
     });
-    (generic(keyword, generics, &quote!()) + shape + exhaustiveness(attributes), members.collect())
+    (generic(keyword, generics, &quote!()) + shape, members.collect())
 }
 
 fn variant(variant: &syn::Variant) -> Vec<String> {

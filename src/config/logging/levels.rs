@@ -14,8 +14,22 @@ const CRATES: [&str; 7] = [
     "annulus_tuning",
 ];
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
-/// Log targets of earlier releases, each with a module that now contains its code.
-const MOVED_TARGETS: [(&str, &str); 11] = [
+/// Log targets of the releases before the division into crates, each with a later name of its module. The oldest come first.
+const EARLY_TARGETS: &[(&str, &str)] = &[
+    ("annulus::pump", "annulus::shard"),
+    ("annulus::pump::replication", "annulus::replication"),
+    ("annulus::replication::absent", "annulus::replication::rebalance::absent"),
+    ("annulus::replication::coordinate", "annulus::replication::coordinator"),
+    ("annulus::replication::exchange", "annulus::replication::anti_entropy"),
+    ("annulus::replication::keys", "annulus::replication::linearizable"),
+    ("annulus::replication::refill", "annulus::replication::streaming::rebuild"),
+    ("annulus::replication::registers", "annulus::replication::proposer"),
+    ("annulus::replication::repair", "annulus::replication::streaming::repair"),
+    ("annulus::replication::split", "annulus::replication::rebalance::split"),
+    ("annulus::replication::sync", "annulus::replication::streaming::catch_up"),
+    ("annulus::serve", "annulus::server"),
+    ("annulus_engine::recover", "annulus_engine::shard::recover"),
+    ("annulus_engine::shard::replicas", "annulus_engine::replicas"),
     ("annulus::backup", "annulus_backup"),
     ("annulus::commands", "annulus_node::commands"),
     ("annulus::metadata", "annulus_node::metadata"),
@@ -27,10 +41,37 @@ const MOVED_TARGETS: [(&str, &str); 11] = [
     ("annulus::shard", "annulus_node::event_loop"),
     ("annulus::shard", "annulus_node::frontend"),
     ("annulus::shard::context", "annulus_node::context"),
+    ("annulus::shard::revive", "annulus_node::event_loop::reopen"),
+];
+
+/// Log targets of later releases, each with a module to which its code has moved. The oldest come first.
+const MOVED_TARGETS: &[(&str, &str)] = &[
+    ("annulus_node::replication::handover", "annulus_node::replication::anti_entropy::handover"),
+    ("annulus_node::replication::streaming", "annulus_node::replication::anti_entropy::streaming"),
+    ("annulus_node::replication::recovery", "annulus_node::replication::commands::recovery"),
+    (
+        "annulus_node::replication::redis_options",
+        "annulus_node::replication::commands::redis_options",
+    ),
+    ("annulus_node::replication::stop", "annulus_node::replication::commands::stop"),
+    ("annulus_node::replication::clock", "annulus_node::replication::membership::clock"),
+    ("annulus_node::replication::consensus", "annulus_node::replication::membership::consensus"),
+    ("annulus_node::replication::rebalance", "annulus_node::replication::membership::rebalance"),
+    ("annulus_node::replication::settings", "annulus_node::replication::membership::settings"),
+    ("annulus_node::replication::coordinator", "annulus_node::replication::requests::coordinator"),
+    ("annulus_node::replication::feed", "annulus_node::replication::requests::feed"),
+    (
+        "annulus_node::replication::linearizable",
+        "annulus_node::replication::requests::linearizable",
+    ),
+    ("annulus_backup::archive", "annulus_backup::heads"),
+    ("annulus_backup::source", "annulus_backup::table"),
+    ("annulus_server::node::replacement", "annulus_node::lifecycle::replacement"),
+    ("annulus_server::start::drives::loss", "annulus_node::lifecycle::replacement"),
 ];
 
 /// Log targets that the log still shows, each with the module that contains its code. The first match applies.
-const KEPT_TARGETS: [(&str, &str); 27] = [
+const KEPT_TARGETS: [(&str, &str); 28] = [
     ("annulus::admin", "annulus_admin"),
     ("annulus::logging", "annulus_config::logging"),
     ("annulus::server::addresses", "annulus_server::node::addresses"),
@@ -51,6 +92,7 @@ const KEPT_TARGETS: [(&str, &str); 27] = [
     ("annulus::server::monitor", "annulus_server::node::monitor"),
     ("annulus::server::outdated_backup", "annulus_server::backup::outdated"),
     ("annulus::server::replacement", "annulus_server::node::replacement"),
+    ("annulus::server::replacement", "annulus_node::lifecycle::replacement"),
     ("annulus::server::retire", "annulus_server::start::retire"),
     ("annulus::server::scale", "annulus_server::watch::scale"),
     ("annulus::server::security", "annulus_server::tls::security"),
@@ -120,13 +162,17 @@ pub(super) fn with_moved_targets(text: &str) -> String {
     let mut added = Vec::new();
     for directive in text.split(',') {
         let (module, level) = directive.split_at(directive.find('=').unwrap_or(directive.len()));
-        for (old, new) in MOVED_TARGETS.into_iter().chain(KEPT_TARGETS) {
-            if let Some(rest) = module.strip_prefix(old) {
-                added.push((module.len(), format!("{new}{rest}{level}")));
-            } else if old.starts_with(module) && !new.starts_with(module) {
-                added.push((module.len(), format!("{new}{level}")));
-            }
+        let mut names = vec![module.to_owned()];
+        for (old, new) in EARLY_TARGETS.iter().chain(&KEPT_TARGETS).chain(MOVED_TARGETS) {
+            let renamed = |name: &String| match name.strip_prefix(old) {
+                Some(rest) => Some(format!("{new}{rest}")),
+                None => {
+                    (old.starts_with(name) && !new.starts_with(name)).then(|| (*new).to_owned())
+                }
+            };
+            names.extend(Vec::from_iter(names.iter().filter_map(renamed)));
         }
+        added.extend(names[1..].iter().map(|name| (module.len(), format!("{name}{level}"))));
     }
     // Of two directives for one module the last applies: that of the longer old name, or the one that the user wrote.
     added.sort_by_key(|(len, _)| *len);
@@ -145,6 +191,9 @@ pub(super) fn unknown_modules(text: &str) -> Vec<&str> {
     let modules = text.split(',').filter_map(|part| part.split_once('=')).map(|(module, _)| module);
     modules.filter(|module| !is_ours(module)).collect()
 }
+
+#[cfg(test)]
+mod released;
 
 #[cfg(test)]
 mod tests {
@@ -180,6 +229,7 @@ mod tests {
         };
         let (membership, clock) =
             ("annulus_node::replication::membership", "annulus_node::replication::clock");
+        let rebalance = "annulus_node::replication::membership::rebalance::places";
         for (text, target, expected) in [
             ("info,annulus=debug", clock, true),
             ("info,annulus::replication=debug", clock, true),
@@ -190,6 +240,11 @@ mod tests {
             ("annulus::replication::gossip=warn,annulus::replication=debug", membership, false),
             ("annulus_node::replication=warn,annulus::replication=debug", clock, false),
             ("info,annulus::shard=debug", "annulus_node::context", true),
+            ("off,annulus_node::replication::rebalance=debug", rebalance, true),
+            ("off,annulus::replication::rebalance=debug", rebalance, true),
+            ("off,annulus::pump::replication=debug", rebalance, true),
+            ("debug,annulus_node::replication::rebalance=warn", rebalance, false),
+            ("info,annulus_node::replication::rebalance=debug", membership, false),
             (
                 "info,annulus::shard::connections=debug",
                 "annulus_node::event_loop::connections",

@@ -3,6 +3,11 @@
 //! Invariant: every start ends in bounded time, because the boot and package upgrades wait for it. A node that does not
 //! serve by then counts as started, and its status line gives the reason.
 
+use std::ffi::OsStr;
+use std::io;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::{PoisonError, RwLock, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
@@ -126,9 +131,20 @@ fn one_line(text: &str) -> String {
 }
 
 fn notify(state: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(state) {
+    let Some(name) = std::env::var_os("NOTIFY_SOCKET") else { return };
+    if let Err(error) = send(&name, state) {
         tracing::warn!(%error, "cannot notify the service manager");
     }
+}
+
+/// `sd_notify::notify` would take the name of an abstract socket for a path.
+fn send(name: &OsStr, state: &[NotifyState<'_>]) -> io::Result<()> {
+    let address = match name.as_bytes() {
+        [b'@', name @ ..] => SocketAddr::from_abstract_name(name),
+        _ => SocketAddr::from_pathname(name),
+    };
+    let message = state.iter().fold(String::new(), |lines, it| format!("{lines}{it}\n"));
+    UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address?).map(drop)
 }
 
 #[cfg(test)]

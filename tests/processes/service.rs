@@ -45,6 +45,19 @@ impl Manager {
 }
 
 #[test]
+fn abstract_socket_is_notified() {
+    use std::os::linux::net::SocketAddrExt as _;
+    let dir = scratch();
+    let name = dir.path().display().to_string();
+    let address = std::os::unix::net::SocketAddr::from_abstract_name(&name).unwrap();
+    let manager = Manager(UnixDatagram::bind_addr(&address).unwrap());
+    manager.0.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let variable = format!("NOTIFY_SOCKET=@{name}");
+    let _node = Setup::new(dir.path().join("data")).under(&["env", &variable]).start();
+    manager.receive("READY=1");
+}
+
+#[test]
 fn systemd_is_notified_of_readiness_and_shutdown() {
     let dir = scratch();
     let (manager, setup) = Manager::with_node(dir.path());

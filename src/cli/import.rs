@@ -268,9 +268,9 @@ fn check_for_warnings(mut reader: Reader) -> Result<(), Failure> {
     while reader.next()?.is_some() {}
     reader.finish();
     reader.explain_no_rows()?;
-    match reader.warnings.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::usage(format!("{}. Nothing was stored", fatal_warning().message))),
+    match reader.has_fatal_warning {
+        false => Ok(()),
+        true => Err(Failure::usage(format!("{}. Nothing was stored", fatal_warning().message))),
     }
 }
 
@@ -316,7 +316,7 @@ fn store(
     print_summary(arguments, &tally, &text, &document)?;
     ended?;
     match tally.exit() {
-        Exit::Success if arguments.fail_on_warning && !reader.warnings.is_empty() => {
+        Exit::Success if arguments.fail_on_warning && reader.has_fatal_warning => {
             Err(fatal_warning())
         }
         _ => tally.outcome(),
@@ -430,7 +430,7 @@ impl Import {
         arguments: &ImportArguments,
     ) -> Result<(), Failure> {
         while let Some((number, line)) = reader.next()? {
-            if arguments.fail_on_warning && !reader.warnings.is_empty() {
+            if arguments.fail_on_warning && reader.has_fatal_warning {
                 return Err(fatal_warning());
             }
             let origin = match reader.numbering {

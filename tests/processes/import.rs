@@ -56,6 +56,21 @@ fn overwritten_rows_are_reported_and_warnings_can_be_fatal() {
 }
 
 #[test]
+fn resemblance_to_another_format_is_reported_but_not_fatal() {
+    let dir = scratch();
+    let server = start(&dir);
+    for (name, text, key, value) in [
+        ("a.jsonl", r#"{"key":"s:1","value":"eyJ1c2VyIjoxfQ=="}"#, "s:1", "eyJ1c2VyIjoxfQ=="),
+        ("b.jsonl", r#"{"key":"aGVsbG8=","value":"d29ybGQ="}"#, "aGVsbG8=", "d29ybGQ="),
+        ("c.csv", "key,value\nhome,\\\\nas\n", "home", r"\\nas"),
+    ] {
+        let import = ["import", &file(&dir, name, text), "--fail-on-warning"];
+        assert!(server.cli(&import).expect_code(0).stderr.contains("--format"), "{name}");
+        assert_eq!(server.cli(&["get", key]).text(), value);
+    }
+}
+
+#[test]
 fn etcd_and_consul_exports_are_decoded() {
     let dir = scratch();
     let server = start(&dir);

@@ -388,7 +388,7 @@ pub(crate) struct ImportArguments {
     /// Stop at the first invalid line. Refuse Redis data that cannot be copied completely.
     #[arg(long)]
     pub(crate) strict: bool,
-    /// Exit with code 2 if there is a warning. A regular file is checked before anything is stored.
+    /// Exit with code 2 if there is a warning, unless it only reports a resemblance to another format. A regular file is checked before anything is stored.
     #[arg(long)]
     pub(crate) fail_on_warning: bool,
     /// Save the progress in this file. The same command then continues an interrupted import.

@@ -42,10 +42,15 @@ pub(super) enum Artifact {
     )]
     TsvReturn,
     #[error(
-        "a field has backslash escapes as from COPY TO in cqlsh, which are not decoded; use \
+        "a field has escaped quotes as from COPY TO in cqlsh, which are not decoded; use \
          --format cqlsh to decode them"
     )]
     CqlshEscapes,
+    #[error(
+        "a field has backslashes, which are stored; if COPY TO in cqlsh wrote the file, use --format \
+         cqlsh to decode them"
+    )]
+    CqlshBackslashes,
     #[error(
         "the file does not show whether cqlsh has escaped its backslashes twice, as it does since \
          Python 3.10; use --cqlsh-escapes twice to confirm that, or --cqlsh-escapes once"

@@ -15,6 +15,7 @@
 use annulus_net::hex;
 
 use crate::cli::arguments::CqlshEscapes::{self, Once, Twice};
+use crate::cli::import::artifacts::Artifact;
 use crate::cli::lines::LineError;
 
 /// Decodes the rows of one file.
@@ -63,14 +64,25 @@ impl Recognizer {
         Recognizer { fits_sample: sample.iter().all(|row| split(row, delimiter).is_some_and(fits)) }
     }
 
-    /// Whether a row has escapes of cqlsh.
-    pub(super) fn matches(&self, row: &[u8], delimiter: u8) -> bool {
-        let has_escapes = |field: &Field<'_>| match field.text.contains(&b'"') {
-            true => field.decode(Once).is_some(),
-            false => self.fits_sample && field.is_plausible() && field.has_typical_backslashes(),
-        };
-        row.contains(&b'\\') && split(row, delimiter).is_some_and(|it| it.iter().any(has_escapes))
+    /// The strongest sign in a row that cqlsh has written it.
+    pub(super) fn find(&self, row: &[u8], delimiter: u8) -> Option<Artifact> {
+        let fields = row.contains(&b'\\').then(|| split(row, delimiter))??;
+        let has_quote = |field: &Field<'_>| field.text.contains(&b'"');
+        if fields.iter().any(|it| has_quote(it) && it.decode(Once).is_some()) {
+            return Some(Artifact::CqlshEscapes);
+        }
+        let is_typical =
+            |it: &Field<'_>| !has_quote(it) && it.is_plausible() && it.has_typical_backslashes();
+        (self.fits_sample && fields.iter().any(is_typical)).then_some(Artifact::CqlshBackslashes)
     }
+}
+
+/// The length of the first line, without its end, if it is the notice that cqlsh prints for a server of another version.
+pub(super) fn version_notice_len(text: &[u8]) -> Option<usize> {
+    let line = text.split(|byte| b"\r\n".contains(byte)).next()?;
+    let is_notice = line.starts_with(b"WARNING: cqlsh was built against ")
+        && line.ends_with(b"All features may not work!");
+    is_notice.then_some(line.len())
 }
 
 /// A field with its escapes, but without the quotes around it.

@@ -190,7 +190,7 @@ fn csv_form<'a, L: Iterator<Item = &'a [u8]>>(
         filled().count() == 1 && filled().all(|line| line[0] == b'"' && redis::parse(line).is_ok())
     };
     let is_from_cqlsh =
-        |line| Recognizer::default().matches(line, options.delimiter.unwrap_or(b','));
+        |line| Recognizer::default().find(line, options.delimiter.unwrap_or(b',')).is_some();
     match table_form(text, is_whole, options) {
         Err(FileError::NotKeysAndValues(defect))
             if found == FormatMatch::Certain || is_one_reply() =>

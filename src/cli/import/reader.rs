@@ -29,6 +29,8 @@ pub(super) struct Reader {
     pub(super) overwritten: Option<u64>,
     /// The warnings that were printed. Each kind occurs once.
     pub(super) warnings: Vec<String>,
+    /// Whether one of them stops an import with `--fail-on-warning`.
+    pub(super) has_fatal_warning: bool,
 }
 
 impl Reader {
@@ -55,6 +57,7 @@ impl Reader {
             numbering: options.numbering(),
             overwritten: has_siblings.then_some(0),
             warnings: Vec::new(),
+            has_fatal_warning: false,
         };
         warnings.iter().for_each(|warning| reader.warn(warning));
         reader
@@ -111,6 +114,7 @@ impl Reader {
     fn warn(&mut self, warning: &Warning) {
         print_error(&format!("warning: {warning}"));
         self.warnings.push(warning.to_string());
+        self.has_fatal_warning |= warning.is_fatal();
     }
 }
 

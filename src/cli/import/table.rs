@@ -280,7 +280,18 @@ impl Table {
         is_whole: bool,
         options: &FormatOptions,
     ) -> Result<Table, FileError> {
+        let is_cqlsh = options.format == Format::Cqlsh;
+        // `--header yes` already skips the notice, and must not skip a row in its place.
+        let notice_len = cqlsh::version_notice_len(sample)
+            .filter(|_| is_cqlsh && options.header != Some(Header::Yes));
+        // The line end stays, so the lines keep their numbers.
+        let sample = &sample[notice_len.unwrap_or(0)..];
         let mut table = Table::detect(sample, is_whole, options)?;
+        let notice_lines = u64::from(notice_len.is_some());
+        if is_cqlsh && options.header.is_none() && table.skipped > notice_lines {
+            table.warnings.push(Warning::CqlshHeader(table.skipped));
+        }
+        table.skipped = table.skipped.max(notice_lines);
         table.is_spaced |= options.skip_space;
         let delimiter = table.rows.delimiter;
         table.rows = Rows::new(options.format, delimiter, usize::MAX);
@@ -555,8 +566,9 @@ impl Table {
     fn unescape(&mut self, row: &mut Row) {
         match &mut self.backslash {
             Backslash::Data(recognizer) => {
-                let is_from_cqlsh = recognizer.matches(&row.raw, self.rows.delimiter);
-                self.artifacts.record(row.line, Artifact::CqlshEscapes, is_from_cqlsh);
+                if let Some(artifact) = recognizer.find(&row.raw, self.rows.delimiter) {
+                    self.artifacts.record(row.line, artifact, true);
+                }
             }
             _ if row.wrong.is_some() => {}
             Backslash::TsvEscape => {

@@ -825,8 +825,30 @@ fn cqlsh_escapes_are_reported_and_the_advice_decodes_them() {
             let messages = import_csv("", &rows).1;
             assert!(messages.contains("--format cqlsh"), "{rows}: {messages}");
             let expected = (format!("{keys}k1={value}"), String::new());
-            assert_eq!(import_csv("--format cqlsh", &rows), expected);
+            let header = if above.is_empty() { "" } else { "--header yes" };
+            assert_eq!(import_csv(&format!("--format cqlsh {header}"), &rows), expected);
         }
+    }
+}
+
+#[test]
+fn cqlsh_version_notice_is_skipped_and_a_skipped_header_is_reported() {
+    const NOTICE: &str = "WARNING: cqlsh was built against 4.1.4, but this server is 5.0.  All features may not work!\n";
+    for (notice, flags, rows, keys, is_reported) in [
+        (NOTICE, "", "k1,a\r\nk2,b", "k1=a k2=b", false),
+        (NOTICE, "--header no", "k1,a\r\nk2,b", "k1=a k2=b", false),
+        (NOTICE, "--header yes", "k1,a\r\nk2,b", "k1=a k2=b", false),
+        (NOTICE, "--header 1", "k1,a\r\nk2,b", "k1=a k2=b", false),
+        (NOTICE, "--header yes", "key,value\r\nk2,b", "k2=b", false),
+        (NOTICE, "--header no", "key,value\r\nk2,b", "key=value k2=b", false),
+        (NOTICE, "", "key,value\r\nk2,b", "k2=b", true),
+        ("", "", "key,value\r\nk2,b", "k2=b", true),
+        ("", "--header no", "key,value\r\nk2,b", "key=value k2=b", false),
+    ] {
+        let (found, messages) =
+            import_csv(&format!("--format cqlsh {flags}"), &format!("{notice}{rows}"));
+        let seen = (&*found, messages.contains("HEADER = TRUE"));
+        assert_eq!(seen, (keys, is_reported), "{notice}{rows} {flags}: {messages}");
     }
 }
 

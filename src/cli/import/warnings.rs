@@ -105,8 +105,26 @@ pub(super) enum Warning {
         .0.format()
     )]
     Base64(Store),
+    #[error(
+        "skipping line {0} as a header row, which cqlsh writes only with HEADER = TRUE; use --header \
+         no to store it, or --header yes to confirm"
+    )]
+    CqlshHeader(u64),
     #[error("{0}")]
     Export(Difference),
+}
+
+impl Warning {
+    /// Whether `--fail-on-warning` stops the import. A mere resemblance to another format does not, because earlier
+    /// releases have imported such files with that option.
+    pub(super) fn is_fatal(&self) -> bool {
+        !matches!(
+            self,
+            Warning::Base64(_)
+                | Warning::CqlshHeader(_)
+                | Warning::Artifact { artifact: Artifact::CqlshBackslashes, .. }
+        )
+    }
 }
 
 fn title_advice(rows: usize) -> String {

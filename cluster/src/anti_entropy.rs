@@ -98,6 +98,12 @@ pub trait Replica {
     /// them; ends with [`GapClosed`].
     fn has_gap(&self, partition: PartitionId) -> bool;
 
+    /// Kept for programs of release 0.4.0. It is never called.
+    #[doc(hidden)]
+    fn has_kept_own_siblings(&self, _partition: PartitionId) -> bool {
+        false
+    }
+
     /// False from the creation of the data directory until the partition's first gap has closed.
     #[doc(hidden)]
     fn is_founded(&self, _partition: PartitionId) -> bool {

@@ -35,3 +35,12 @@ impl crate::sim::SimExecutor {
         self.advance_slightly()
     }
 }
+
+impl<D: crate::disk::Disk, R: crate::runtime::Runtime> crate::shard::Shard<D, R> {
+    /// Whether it is known that no crash has lost a `siblings` write of this node. The shard no longer records that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_kept_own_siblings(&self, _partition: crate::model::PartitionId) -> bool {
+        false
+    }
+}

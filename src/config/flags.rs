@@ -318,6 +318,18 @@ options! {
     /// atomic. EXEC then returns EXECABORT and applies nothing [default: false]
     redis_strict_multi: bool, "ANNULUS_REDIS_STRICT_MULTI", "BOOL",
         [num_args = 0..=1, default_missing_value = "true"];
+    /// Accept the modes of CLIENT TRACKING in which some reads work. With `false`, every mode is refused, for
+    /// clients that then read without a cache [default: true]
+    redis_tracking: bool, "ANNULUS_REDIS_TRACKING", "BOOL",
+        [num_args = 0..=1, default_missing_value = "true"];
+    /// Reply MOVED on the cluster port to a client with an outdated slot map. With `false`, this node never
+    /// replies MOVED [default: true]
+    redis_cluster_redirect: bool, "ANNULUS_REDIS_CLUSTER_REDIRECT", "BOOL",
+        [num_args = 0..=1, default_missing_value = "true"];
+    /// On the cluster port, list and count only the keys of this node's slots, whatever slot map the client has.
+    /// Set it on every node [default: false]
+    redis_cluster_own_slots: bool, "ANNULUS_REDIS_CLUSTER_OWN_SLOTS", "BOOL",
+        [num_args = 0..=1, default_missing_value = "true"];
     /// HTTP address for the console, metrics and health checks, or `off` [default: 127.0.0.1:7303]
     admin_listen: String, "ANNULUS_ADMIN_LISTEN", "H:P";
     /// Additional host names that HTTP requests to `admin-listen` may use. The listen address, the

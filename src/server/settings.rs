@@ -9,6 +9,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use annulus_engine::options::CompactionOptions;
 use annulus_node::Changes;
+use annulus_node::internal::RedisBehaviour;
 use annulus_node::metadata::namespaces::Mode;
 use annulus_node::units::Span;
 
@@ -82,6 +83,10 @@ impl Settings {
             ("durability", durability.to_owned()),
             ("backup", is_set(config.backup.is_some())),
         ];
+        if config.redis_cluster_listen.is_some() {
+            options
+                .push(("redis-cluster-own-slots", is_set(self.redis_behaviour().lists_own_slots)));
+        }
         if let Some(backups) = &config.backup {
             options.extend([
                 ("backup-archive", is_set(backups.archive)),
@@ -104,9 +109,15 @@ impl Settings {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.redis_scripts != Some(false)
     }
 
-    /// Whether this node refuses Redis transactions on several keys. [`Config`] has no field for this option.
-    pub(super) fn redis_strict_multi(&self) -> bool {
-        self.now.read().unwrap_or_else(PoisonError::into_inner).0.redis_strict_multi == Some(true)
+    /// How this node treats its Redis clients. [`Config`] has no fields for these options.
+    pub(super) fn redis_behaviour(&self) -> RedisBehaviour {
+        let flags = &self.now.read().unwrap_or_else(PoisonError::into_inner).0;
+        RedisBehaviour {
+            is_multi_strict: flags.redis_strict_multi == Some(true),
+            refuses_tracking: flags.redis_tracking == Some(false),
+            never_redirects: flags.redis_cluster_redirect == Some(false),
+            lists_own_slots: flags.redis_cluster_own_slots == Some(true),
+        }
     }
 
     /// Whether `/metrics` has series for each shard. [`Config`] has no field for this option.

@@ -240,9 +240,7 @@ pub(crate) async fn run(
     server.set_schema(schema);
     server.count_namespaces();
     server.set_redis_mode(node.settings.redis_mode());
-    if node.settings.redis_strict_multi() {
-        server.require_atomic_redis_transactions();
-    }
+    server.set_redis_behaviour(node.settings.redis_behaviour());
     if has_redis_port {
         server.share_redis_totals(redis_totals);
     }

@@ -174,6 +174,7 @@ def exchange_payloads(rng: random.Random, ours: Connection, theirs: Connection) 
                 commands += [["RESTORE", "to", ttl, payload, *rest], read, ["PEXPIRETIME", "to"]]
             script = "return redis.call('RESTORE', KEYS[1], 0, redis.call('DUMP', KEYS[1]), 'REPLACE')"
             commands += [["EVAL", script, "1", "to"], read]
+            commands += [["RESTORE-ASKING", "to", "0", payload, "REPLACE"], read]
             commands += [["MULTI"], ["DEL", "to"], ["RESTORE", "to", "0", payload], read, ["DEL", "to"], ["EXEC"]]
             found, expected = ours.pipeline(commands)[1:], theirs.pipeline(commands)[1:]
             assert found == expected and found[2] == "+OK", f"RESTORE of {payload[:40]!r}"

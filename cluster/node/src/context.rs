@@ -491,6 +491,7 @@ pub(crate) struct Network {
     pub(crate) truncations: Truncations,
     /// The configured Redis options of this node, which other nodes request.
     pub(crate) redis: crate::commands::redis::RedisOptions,
+    pub(crate) redis_behaviour: crate::commands::redis::RedisBehaviour,
     pub(crate) map_readers: std::sync::Arc<crate::metadata::map_readers::RedisMapReaders>,
     pub(crate) idempotency_keys: IdempotencyKeys,
     next_id: u64,
@@ -510,6 +511,7 @@ impl Network {
             fence,
             truncations: Truncations::default(),
             redis: Default::default(),
+            redis_behaviour: Default::default(),
             map_readers: Default::default(),
             next_id: first_id,
         }

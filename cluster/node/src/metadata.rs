@@ -12,6 +12,7 @@ pub mod acceptor;
 #[doc(hidden)]
 pub mod authority;
 pub mod compression;
+pub(crate) mod map_addresses;
 pub(crate) mod map_readers;
 pub mod member_commands;
 pub mod members;

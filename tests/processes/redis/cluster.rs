@@ -399,6 +399,68 @@ fn cluster_client_with_an_outdated_map_lists_all_keys_and_is_redirected() {
     });
 }
 
+#[test]
+#[ignore = "slow"]
+fn nodes_can_list_only_their_own_slots_and_never_redirect() {
+    let dir = scratch();
+    let (nodes, redis, cluster) = three(&dir);
+    create_namespace(|| nodes[0].cli(&["ns", "create", "redis-0", "--mode", "lww"]));
+    let mut writer = Client::new(redis[0].parse().unwrap());
+    for key in 0..100 {
+        eventually("it is set", PATIENCE, || writer.line(&format!("SET k{key} v")) == "+OK");
+    }
+    let restart = |node: Server| {
+        let setup = node.terminate().0.with("redis-cluster-own-slots", "true");
+        let node = setup.with("redis-cluster-redirect", "false").start();
+        node.await_ready();
+        wait_for_slot_map(&cluster, 3);
+        node
+    };
+    let connect = |node: usize| {
+        let mut client = Client::new(cluster[node].parse().unwrap());
+        client.expect_replies("CLIENT SETINFO LIB-NAME jedis", "+OK");
+        client
+    };
+    let list = || {
+        let mut found = Vec::new();
+        for mut client in (0..3).map(connect) {
+            let mut cursor = scan_page(&mut client, "0", &mut found);
+            while cursor != "0" {
+                cursor = scan_page(&mut client, &cursor, &mut found);
+            }
+        }
+        found.sort();
+        found
+    };
+    let [first, second, third] = nodes;
+    let _first = restart(first);
+    // While the option differs, no node leaves its keys to the first one.
+    text(&mut connect(1), "CLUSTER NODES");
+    let mut found = list();
+    found.dedup();
+    assert_eq!(found.len(), 100);
+
+    let [_second, third] = [second, third].map(restart);
+    assert_eq!(list(), found);
+    let stopped = third.terminate().0;
+    wait_for_slot_map(&cluster[..2], 2);
+    let mut outdated = [0, 1].map(connect);
+    let map = outdated.each_mut().map(|client| text(client, "CLUSTER NODES"));
+    let _third = stopped.start();
+    wait_for_slot_map(&cluster, 3);
+    for (client, map) in outdated.iter_mut().zip(map) {
+        let half = usize::from(!map.lines().next().unwrap().contains("myself"));
+        for key in &found {
+            let slot: usize = client.line(&format!("CLUSTER KEYSLOT {key}"))[1..].parse().unwrap();
+            let is_moved =
+                slot / 8192 == half && client.line(&format!("EXISTS {key}")).starts_with("-MOVED");
+            assert!(!is_moved, "{key}");
+        }
+        assert!(client.line("DBSIZE").contains("the slot map has changed"));
+    }
+    assert_eq!((0..3).map(|node| count_keys(&mut connect(node))).sum::<usize>(), 100);
+}
+
 /// The last node used to leave its keys to a node that had already replied with only its own slots.
 #[test]
 #[ignore = "slow"]

@@ -30,13 +30,14 @@ fn tracked_reads_are_invalidated_or_refused() {
             &format!("+OK|+OK|+QUEUED|+QUEUED|*2|$1|1|{reply}|{INVALIDATION}"),
         );
     }
-    for mode in ["", "NOLOOP REDIRECT 7", "OPTOUT"] {
-        client.expect_replies(
-            &format!("CLIENT TRACKING OFF|CLIENT TRACKING ON {mode}|SET k 1"),
-            "+OK|+OK|+OK",
-        );
-        expect_refusal(&mut client);
+    client.expect_replies("CLIENT TRACKING OFF", "+OK");
+    for mode in ["", "NOLOOP REDIRECT 7"] {
+        let reply = client.line(&format!("CLIENT TRACKING ON {mode}"));
+        assert!(reply.starts_with("-ERR cannot track all reads"), "{reply}");
+        client.expect_replies("GET k", "$1|1");
     }
+    client.expect_replies("CLIENT TRACKING ON OPTOUT|SET k 1", "+OK|+OK");
+    expect_refusal(&mut client);
     client.expect_replies("CLIENT CACHING NO|GET k", "+OK|$1|1");
     expect_refusal(&mut client);
     client.expect_replies(
@@ -49,4 +50,18 @@ fn tracked_reads_are_invalidated_or_refused() {
     client.expect_replies("CLIENT TRACKING ON BCAST PREFIX k|GET j", "+OK|$1|1");
     expect_refusal(&mut client);
     client.expect_replies("RESET|GET k|CLIENT GETREDIR", "+RESET|$1|1|:-1");
+}
+
+#[test]
+fn every_mode_is_refused_if_tracking_is_turned_off() {
+    let dir = scratch();
+    let (server, address) = start(&dir);
+    let _server = server.terminate().0.with("redis-tracking", "false").start();
+    let mut client = Client::new(address);
+    client.expect_replies("SET k 1", "+OK");
+    for mode in ["", "OPTIN", "OPTOUT", "BCAST"] {
+        let reply = client.line(&format!("CLIENT TRACKING ON {mode}"));
+        assert!(reply.starts_with("-ERR unknown subcommand"), "{reply}");
+        client.expect_replies("GET k", "$1|1");
+    }
 }

@@ -47,6 +47,19 @@ pub(crate) struct RedisOptions {
     pub(crate) cluster_port: Option<u16>,
 }
 
+/// The options of one node that affect only its own Redis clients.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RedisBehaviour {
+    /// `redis-strict-multi`.
+    pub is_multi_strict: bool,
+    /// `redis-tracking` is false.
+    pub refuses_tracking: bool,
+    /// `redis-cluster-redirect` is false.
+    pub never_redirects: bool,
+    /// `redis-cluster-own-slots`.
+    pub lists_own_slots: bool,
+}
+
 /// The mode of a new database. If the nodes differ, the mode that loses no updates wins.
 ///
 /// Unless a mode is configured, the database is linearizable where that does not make writes wait for a disk or for

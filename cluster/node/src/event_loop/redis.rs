@@ -7,10 +7,11 @@ use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::address;
 
+use crate::commands::redis::RedisBehaviour;
 use crate::context::answer::ConnectionKey;
 use crate::event_loop::ShardServer;
 use crate::frontend::redis::RedisHandler;
-use crate::frontend::redis::cluster::{EarlierMaps, SeenAvailability};
+use crate::frontend::redis::cluster::{EarlierMaps, SeenAvailability, map_version};
 use crate::frontend::redis::database::databases;
 use crate::frontend::redis::info::{RedisTotals, Statistics};
 use crate::frontend::redis::script::cache::{RedisScripts, ShardScripts};
@@ -39,7 +40,13 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Refuses Redis transactions that access or watch several keys.
     #[doc(hidden)]
     pub fn require_atomic_redis_transactions(&mut self) {
-        self.connections.redis.is_multi_strict = true;
+        self.cx.network.redis_behaviour.is_multi_strict = true;
+    }
+
+    /// Sets how this shard treats its Redis clients.
+    #[doc(hidden)]
+    pub fn set_redis_behaviour(&mut self, behaviour: RedisBehaviour) {
+        self.cx.network.redis_behaviour = behaviour;
     }
 
     /// Tells clients of Redis clusters this port, given the address for other clients.
@@ -67,6 +74,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         from: Option<IpAddr>,
         is_of_cluster: bool,
     ) {
+        let map_version = is_of_cluster.then(|| map_version(&self.redis()));
         let redis = &mut self.connections.redis;
         redis.next_id += 1;
         let id = redis.next_id << 8 | u64::from(self.cx.map.own());
@@ -76,6 +84,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             session.set_address(from.to_canonical());
         }
         session.client.is_of_cluster = is_of_cluster;
+        session.client.map_version = map_version.unwrap_or_default();
         session.is_closing = redis.is_draining;
         session.busy_at = self.cx.now;
         session.quota.connection = Some(connection);

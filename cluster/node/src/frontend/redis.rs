@@ -16,7 +16,7 @@
 //! `error.rs` why a command is refused. `table.rs` lists all commands, `scripting.rs` begins those of `extended.rs`,
 //! `script.rs` runs Lua scripts, `turns.rs` decides whose script runs next, and `script_sharing.rs` exchanges
 //! scripts with the other nodes. `screening.rs` redirects commands and guards client-side caches, and `listing.rs`
-//! divides a listing among the nodes.
+//! or `own_slots.rs` divides a listing among the nodes.
 //!
 //! Invariant: every command gets one reply, in its order. A command that may not begin yet stays in the session.
 
@@ -39,6 +39,7 @@ mod memory;
 mod message;
 mod operation;
 pub(crate) mod output;
+mod own_slots;
 mod permissions;
 pub(crate) mod ports;
 pub(crate) mod queue;
@@ -143,8 +144,6 @@ pub(crate) struct RedisConnections {
     pub(crate) databases: [Option<NamespaceId>; DATABASES as usize],
     /// `None` if scripts are turned off.
     pub(crate) scripts: Option<ShardScripts>,
-    /// The option `redis-strict-multi`.
-    pub(crate) is_multi_strict: bool,
     pub(crate) statistics: Statistics,
     pub(crate) next_id: u64,
     pub(crate) is_draining: bool,
@@ -163,7 +162,6 @@ impl RedisConnections {
             unblocked: Vec::new(),
             turns: ScriptTurns::default(),
             scripts: None,
-            is_multi_strict: false,
             waiting: Vec::new(),
             reading: Vec::new(),
             memory: InputMemory::new(budget),
@@ -453,6 +451,13 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Some(TableEntry::Plain(command)) => command,
             Some(TableEntry::Extended(command)) => {
                 return scripting::begin(self, connection, session, command, arguments, out);
+            }
+            // MIGRATE on a Redis Cluster node sends this name. The key's replica may know only RESTORE.
+            None if arguments.get(0).eq_ignore_ascii_case(b"restore-asking") => {
+                let mut restore = OwnedArguments::default();
+                restore.push(b"RESTORE");
+                arguments.from(1).iter().for_each(|it| restore.push(it));
+                return self.dispatch(connection, session, restore.as_ref(), out);
             }
             None => {
                 let is_browser = [&b"POST"[..], b"Host:"].contains(&arguments.get(0));

@@ -18,6 +18,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use annulus_engine::model::crc;
 use serde::{Deserialize, Serialize};
 
+use crate::metadata::map_addresses::MapAddresses;
 use crate::metadata::open_listings::OpenListings;
 
 /// With these limits, the whole record fits into one message.
@@ -32,6 +33,7 @@ pub(crate) const SUPERSEDED_US_MAX: u64 = 24 * 3_600_000_000;
 pub struct RedisMapReaders {
     reads: Mutex<MapReads>,
     open_listings: Mutex<OpenListings>,
+    addresses: Mutex<MapAddresses>,
 }
 
 impl RedisMapReaders {
@@ -60,6 +62,10 @@ impl RedisMapReaders {
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, MapReads> {
         self.reads.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn addresses(&self) -> MutexGuard<'_, MapAddresses> {
+        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn open_listings(&self) -> MutexGuard<'_, OpenListings> {

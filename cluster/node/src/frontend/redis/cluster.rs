@@ -25,8 +25,7 @@ use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::frontend::redis::RedisHandler;
 use crate::metadata::map_readers::{Reader, SlotMap};
-use crate::metadata::upgrade::Feature;
-use crate::replication::membership::live_nodes::LiveNodes;
+use crate::replication::membership::live_nodes::{LiveNodes, exchanges_maps};
 
 pub(super) const SLOTS: usize = 16_384;
 /// The pause after a failed request for the [`EarlierMaps`].
@@ -63,7 +62,7 @@ impl Share {
     }
 }
 
-pub(super) fn map_version<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> MapVersion {
+pub(crate) fn map_version<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> MapVersion {
     let mut hasher = DefaultHasher::new();
     for node in &handler.cx.server_info.welcome.nodes {
         (node.id.0, &node.address).hash(&mut hasher);
@@ -115,7 +114,7 @@ pub(super) fn note_map_read<D: Disk, R: Runtime>(
     let is_new = handler.cx.network.map_readers.lock().note(reader, map);
     let client = reader.map(|it| it.address);
     // Without a client, each node makes the same observation itself.
-    if is_new && client.is_some() && handler.cx.schema.has(Feature::MapExchange) {
+    if is_new && client.is_some() && exchanges_maps(handler.cx) {
         // The client need not wait, because every listing also requests this node's record.
         drop(live.confirm(handler.cx, &mut handler.replication.forwards, client, None, deadline));
     }
@@ -167,7 +166,7 @@ pub(super) fn fetch_earlier_maps<D: Disk, R: Runtime>(
         return state.get() != EarlierMaps::Known;
     }
     let (live, deadline) = (live_nodes(handler), handler.deadline());
-    if handler.cx.network.topology.is_alone() || !handler.cx.schema.has(Feature::MapExchange) {
+    if handler.cx.network.topology.is_alone() || !exchanges_maps(handler.cx) {
         state.set(EarlierMaps::Known);
         return false;
     }

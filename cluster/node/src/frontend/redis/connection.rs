@@ -26,7 +26,7 @@ use crate::frontend::redis::transaction::{
     NO_MEMORY, NOT_ATOMIC, Replay, Transaction, Watched, keys_to_watch,
 };
 use crate::frontend::redis::{
-    Begun, RedisHandler, cluster, permissions, ports, quota, refuse, scripting, tracking,
+    Begun, RedisHandler, cluster, own_slots, permissions, ports, quota, refuse, scripting, tracking,
 };
 use crate::metadata::map_readers::library_id;
 use crate::metadata::redis::DATABASES;
@@ -204,6 +204,11 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Verb::Ping | Verb::Echo if !self.may_reply(session, arguments.get(1).len(), out) => {
                 return Begun::Later;
             }
+            Verb::Client
+                if is_client("tracking") && self.cx.network.redis_behaviour.refuses_tracking =>
+            {
+                Err(tracking::TURNED_OFF)
+            }
             Verb::Client if is_client("tracking") => {
                 let result = tracking::configure(&mut session.tracking, arguments);
                 if session.tracking.as_ref().is_some_and(|it| it.is_broadcast()) {
@@ -361,7 +366,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let has_others = !session.watched.iter().all(is_own);
         // Other watched keys are checked before the transaction's key is accessed, not atomically with that.
         let is_atomic = !plan.has_several && (plan.key.is_none() || !has_others);
-        if self.connections.redis.is_multi_strict && !is_atomic {
+        if self.cx.network.redis_behaviour.is_multi_strict && !is_atomic {
             return discard(session, out, NOT_ATOMIC);
         }
         let database = plan.key.as_ref().map_or(session.client.database, |(database, _)| *database);
@@ -539,6 +544,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 if cluster::returns_map(arguments) {
                     session.client.has_read_map = true;
                     cluster::note_map_read(self, session.client.reader());
+                    own_slots::note_map_read(self, &mut session.client);
                 }
                 let members = cluster::members(self);
                 let mut is_known = true;

@@ -21,7 +21,7 @@ use crate::frontend::redis::session::RedisSession;
 use crate::frontend::redis::step::Step;
 use crate::frontend::redis::transfer::Transfer;
 use crate::frontend::redis::walk::{Kind, Walk};
-use crate::frontend::redis::{Begun, RedisHandler, cluster, refuse};
+use crate::frontend::redis::{Begun, RedisHandler, cluster, own_slots, refuse};
 use crate::metadata::namespaces::{Level, Mode, Namespace, Schema};
 use crate::metadata::redis::{DATABASES, namespace_of};
 
@@ -206,17 +206,23 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if let Step::Walk(walk) = &mut step
             && session.client.is_of_cluster
         {
+            let lists_own_slots = self.cx.network.redis_behaviour.lists_own_slots;
             match command.verb {
                 Verb::Randomkey => {
                     cluster::own_share(self).into_iter().for_each(|it| walk.restrict(it))
                 }
                 // The cursor determines the slots, even if the map has changed.
+                Verb::Scan if arguments.get(1) != b"0" && lists_own_slots => walk.keep_share(),
                 Verb::Scan if arguments.get(1) != b"0" => {}
                 _ if self.cx.network.topology.is_alone() => {}
-                _ if cluster::has_majority(self) => {
-                    walk.divide_among(self.cx.network.topology.nodes().len())
+                _ if !cluster::has_majority(self) => {
+                    return refuse(session, out, &CommandError::Minority.to_string());
                 }
-                _ => return refuse(session, out, &CommandError::Minority.to_string()),
+                _ if lists_own_slots => match own_slots::share(self, &mut session.client) {
+                    Ok(share) => walk.require_share(share),
+                    Err(what) => return refuse(session, out, &what.to_string()),
+                },
+                _ => walk.divide_among(self.cx.network.topology.nodes().len()),
             }
         }
         session.enter_alone(step);

@@ -32,7 +32,7 @@ use crate::metadata::map_readers::{
     MapReads, Reader, SUPERSEDED_US_MAX, SlotMap, checksum, library_id,
 };
 use crate::metadata::open_listings::ListingPart;
-use crate::metadata::upgrade::Feature;
+use crate::replication::membership::live_nodes::exchanges_maps;
 
 /// The keys that a node lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,13 +84,15 @@ pub(super) fn request<D: Disk, R: Runtime>(
         own: cx.network.topology.own().0,
         live: nodes.ids(),
         is_any_down: cx.server_info.welcome.nodes.len() > nodes.ids().len(),
-        are_maps_exchanged: cx.schema.has(Feature::MapExchange),
+        are_maps_exchanged: exchanges_maps(cx),
         client,
         used_slots,
         pattern: command.pattern.to_vec(),
         is_count: command.is_count,
         now_us: cx.wall.0,
     };
+    let fixed_share = Share::of(listing.own, &listing.live)
+        .filter(|_| cx.network.redis_behaviour.lists_own_slots);
     let (readers, address) = (Arc::clone(&cx.network.map_readers), client.map(|it| it.address));
     let part =
         (command.is_final && listing.are_maps_exchanged).then(|| listing.part(&readers.lock()));
@@ -99,8 +101,12 @@ pub(super) fn request<D: Disk, R: Runtime>(
     cx.spawn(async move {
         let decided = confirmed.await.map(|confirmation| {
             let reads = readers.lock();
-            // The maps in the replies may have changed the division.
-            if confirmation.is_part_rejected || part.is_some_and(|it| it != listing.part(&reads)) {
+            if let Some(share) = fixed_share {
+                Contribution::Slots(share)
+            } else if confirmation.is_part_rejected
+                || part.is_some_and(|it| it != listing.part(&reads))
+            {
+                // The maps in the replies may have changed the division.
                 Contribution::Overlapping
             } else {
                 listing.decide(&reads)

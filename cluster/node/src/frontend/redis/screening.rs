@@ -78,7 +78,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             && !arguments.get(0).eq_ignore_ascii_case(b"watch");
         let has_read_map = session.client.has_read_map;
         let is_identified = has_read_map || session.client.library != 0;
-        let reader = session.client.reader().filter(|_| is_single && is_identified);
+        let may_redirect = !self.cx.network.redis_behaviour.never_redirects;
+        let reader = session.client.reader().filter(|_| may_redirect && is_single && is_identified);
         let client = reader.map(|reader| MapUser { reader, has_read_map });
         let detour = session.slot_usage.check(self, arguments, client)?;
         let login_error =

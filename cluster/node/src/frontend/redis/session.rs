@@ -23,6 +23,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::answer::{Answer, RedisOperationId};
 use crate::frontend::redis::change::{Change, REPLY_BYTES_MAX, ReplyContext};
+use crate::frontend::redis::cluster::MapVersion;
 use crate::frontend::redis::error_code::ErrorCode;
 use crate::frontend::redis::input::Input;
 use crate::frontend::redis::output::Output;
@@ -180,6 +181,10 @@ pub(crate) struct Client {
     pub(crate) is_of_cluster: bool,
     /// This connection has read the slot map.
     pub(super) has_read_map: bool,
+    /// The slot map when the client connected, last read the map, or was last asked to reload it.
+    pub(crate) map_version: MapVersion,
+    /// Whether `map_version` describes the client's map, and not merely the time of its connection.
+    pub(super) is_map_checked: bool,
     /// See [`Reader::library`].
     pub(super) library: u32,
     pub(crate) database: u8,

@@ -3,6 +3,7 @@
 //! | mode | what keeps the client's cache empty |
 //! | --- | --- |
 //! | `OPTIN` in RESP3, as in rueidis | An invalidation directly follows the reply to each cached read. |
+//! | the default | The mode is refused, because no read could succeed in it. |
 //! | any other | Cached reads are refused. Lettuce would handle an invalidation before it stores the reply. |
 //! | `BCAST` in RESP3 | Also, all keys are invalidated periodically, because the client may read on other connections. |
 //!
@@ -18,6 +19,9 @@ use crate::frontend::redis::table::{self, TableEntry};
 
 pub(super) const NOT_CACHEABLE: &str = "ERR cannot track this read: Annulus does not support client-side caching; \
     turn off the client's cache, or use CLIENT TRACKING ON OPTIN with RESP3";
+pub(super) const TURNED_OFF: &str = "ERR unknown subcommand 'TRACKING': this node runs with `redis-tracking` false; turn off the client's cache";
+const CANNOT_TRACK_ALL: &str = "ERR cannot track all reads: Annulus does not support client-side caching; turn off the \
+    client's cache, or use CLIENT TRACKING ON OPTIN with RESP3";
 const SYNTAX: &str = "ERR syntax error";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -79,6 +83,7 @@ pub(super) fn configure(
         b"ON" if new.mode == Mode::Broadcast && new.redirect != 0 => {
             return Err("ERR cannot redirect invalidations: use BCAST in RESP3 without REDIRECT");
         }
+        b"ON" if new.mode == Mode::AllReads => return Err(CANNOT_TRACK_ALL),
         b"ON" => Some(Box::new(new)),
         _ => return Err(SYNTAX),
     };

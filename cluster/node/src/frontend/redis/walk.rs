@@ -22,6 +22,7 @@ use annulus_net::wire::response::{Failure, PageRef};
 use annulus_net::wire::scan::{KEYS_ONLY, QUORUM_REQUIRED, Scan};
 
 use crate::frontend::redis::cluster::Share;
+use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::listing::{Contribution, ListingCommand};
 use crate::frontend::redis::operation::error_of;
 
@@ -63,6 +64,8 @@ enum Division {
     Settled,
     /// The next step requests that.
     Unknown,
+    /// The walk lists these slots, or fails. The next step requests the confirmation of the map.
+    Unconfirmed(Share),
     /// The client may ask the other nodes later, so the division must still hold when the walk replies.
     Provisional(Contribution),
     /// The reply is ready, with this cursor, and the next step requests the division again.
@@ -158,9 +161,21 @@ impl Walk {
         self.names_size_max = node_count.clamp(1, SHARING_NODES_MAX) * NAMES_SIZE_MAX;
     }
 
+    /// Lists these slots if the other nodes confirm the map, and fails otherwise.
+    pub(super) fn require_share(&mut self, share: Share) {
+        self.divide_among(share.count);
+        self.restrict(share);
+        self.division = Division::Unconfirmed(share);
+    }
+
+    /// Keeps the slots of its cursor, even if the nodes divide the keys differently by now.
+    pub(super) fn keep_share(&mut self) {
+        self.division = Division::Settled;
+    }
+
     /// Whether the next step requests the [`Contribution`], instead of [`Self::scan`].
     pub(super) fn needs_contribution(&self) -> bool {
-        matches!(self.division, Division::Unknown | Division::Due(..))
+        matches!(self.division, Division::Unknown | Division::Unconfirmed(_) | Division::Due(..))
     }
 
     pub(super) fn listing_command(&self) -> ListingCommand<'_> {
@@ -181,6 +196,12 @@ impl Walk {
     ) -> bool {
         let contribution = answer.ok().and_then(|body| serde_json::from_slice(body).ok());
         match (std::mem::replace(&mut self.division, Division::Settled), contribution) {
+            (Division::Unconfirmed(share), Some(Contribution::Slots(now))) if share == now => {}
+            (Division::Unconfirmed(_), _) => {
+                let outdated = |_| CommandError::OutdatedSlotMap.to_string();
+                reply.error(&answer.map_or_else(error_of, outdated));
+                return true;
+            }
             (Division::Unknown, Some(Contribution::All)) => {
                 self.division = Division::Provisional(Contribution::All);
             }

@@ -26,7 +26,7 @@ use crate::metadata::open_listings::ListingPart;
 use crate::metadata::upgrade::Feature;
 use crate::replication::forward::{Forwards, PeerReply, PendingReply};
 
-/// The arguments of [`LIVE_NODES`] from that version on, and the reply to them.
+/// The arguments of [`LIVE_NODES`] from a node that [`exchanges_maps`], and the reply to them.
 #[derive(Debug, Serialize, Deserialize)]
 struct MapExchange {
     /// The checksum of the nodes that the sender considers up.
@@ -80,14 +80,14 @@ impl LiveNodes {
             return json!(self.checksum());
         };
         cx.network.map_readers.lock().merge(reads);
-        // Until this node learns of the new format version, it lists only its own slots, and so must not confirm.
-        if !cx.schema.has(Feature::MapExchange) {
+        // A node that lists only its own slots must not confirm that it may list others.
+        if !exchanges_maps(cx) {
             return serde_json::Value::Null;
         }
         json!(self.known_maps(cx, client, part.filter(|it| !admit(cx, it, client))))
     }
 
-    fn checksum(&self) -> u32 {
+    pub(crate) fn checksum(&self) -> u32 {
         map_readers::checksum(&self.ids())
     }
 
@@ -119,7 +119,7 @@ impl LiveNodes {
         let (own, checksum) = (cx.network.topology.own(), self.checksum());
         let mut is_part_rejected = part.as_ref().is_some_and(|it| !admit(cx, it, client));
         let part = part.filter(|_| !is_part_rejected);
-        let json = match cx.schema.has(Feature::MapExchange) {
+        let json = match exchanges_maps(cx) {
             false => "{}".to_owned(),
             true => json!(self.known_maps(cx, client, part)).to_string(),
         };
@@ -158,6 +158,11 @@ impl LiveNodes {
             stopping.map_or(Ok(confirmation), |node| Err(AdminError::LiveNodesUnconfirmed(node)))
         }
     }
+}
+
+/// Whether this node divides listings by the maps that clients have read. Otherwise it lists its own slots.
+pub(crate) fn exchanges_maps<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
+    cx.schema.has(Feature::MapExchange) && !cx.network.redis_behaviour.lists_own_slots
 }
 
 fn admit<D: Disk, R: Runtime>(

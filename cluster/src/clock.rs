@@ -184,6 +184,16 @@ impl ClockMonitor {
         Some(dissent.offset.saturating_sub(self.held))
     }
 
+    /// The latest time that another node's clock has shown while it agreed with this node's time.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn agreed_time(&self) -> Option<WallMicros> {
+        let agreeing = self.readings.iter().filter(|it| it.is_near(self.held));
+        let shown =
+            |it: &PeerReading| it.at.saturating_sub(it.error).saturating_add_signed(it.offset);
+        agreeing.map(shown).max().map(WallMicros)
+    }
+
     /// Whether another node's clock has agreed with this node's time since the start, or there was no other node.
     #[doc(hidden)]
     #[must_use]

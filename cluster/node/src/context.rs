@@ -154,8 +154,6 @@ pub(crate) struct Context<D: Disk, R: Runtime> {
     pub(crate) late: LateRecords,
     /// Up to when the expiries of linearizable values are final.
     pub(crate) expiry_horizon: Horizon,
-    /// The time up to which compaction may remove expired values of any mode.
-    pub(crate) confirmed_time: Horizon,
     /// Held by background merges that began under the current topology.
     pub(crate) merging: Rc<()>,
     /// Whether unreadable records were found that can be fetched from other replicas.

@@ -204,7 +204,6 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 earlier_writes: EarlierWrites::default(),
                 late: replication.late_records(),
                 expiry_horizon: Horizon::default(),
-                confirmed_time: Horizon::default(),
                 merging: Rc::default(),
                 damage_met: false,
             },

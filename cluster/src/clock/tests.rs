@@ -337,3 +337,23 @@ fn outvoted_clock_is_not_reported_as_right_again() {
         world.now += 50 * MS;
     }
 }
+
+#[test]
+fn agreed_time_stands_still_unless_a_timely_reply_agrees() {
+    let mut world = World::new(&[0, 0, 0]);
+    world.pass(10 * SECOND);
+    let agreed = world.monitors[0].agreed_time().unwrap();
+    assert!((BEGIN + world.now - SECOND..BEGIN + world.now).contains(&agreed.0));
+    // Both clocks of the node jump ahead. Then one reply is too late to be used, and another disagrees.
+    let jumped = |host: HostClocks, later: u64| HostClocks {
+        steady_us: host.steady_us + 30 * SECOND + later,
+        wall: WallMicros(host.wall.0 + 30 * SECOND + later),
+    };
+    let (host, other) = (world.host(0), world.host(1).wall.0);
+    for (node, taken) in [(1, SECOND), (2, MS)] {
+        let (monitor, sent) = (&mut world.monitors[0], jumped(host, 0));
+        monitor.probe_sent(sent.wall.0, sent);
+        monitor.answered(NodeId(node), sent.wall.0, other, jumped(host, taken));
+        assert!(monitor.agreed_time() <= Some(agreed));
+    }
+}

@@ -5,7 +5,7 @@
 //! `CLOCK_BOOTTIME` plus an offset that changes only when the clock is set; slewing affects both
 //! alike, and both advance while the host is suspended (`clock_gettime(2)`).
 
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use super::WallMicros;
 
@@ -52,6 +52,8 @@ pub struct NodeClock {
     /// See [`NodeClock::set_support`].
     is_confirmed: AtomicBool,
     dissent_us: AtomicI64,
+    /// See [`NodeClock::agreed_time`].
+    agreed_us: AtomicU64,
 }
 
 const UNKNOWN: i64 = i64::MIN;
@@ -68,6 +70,7 @@ impl NodeClock {
             first_offset_us: AtomicI64::new(UNKNOWN),
             is_confirmed: AtomicBool::new(state == ClockState::Right),
             dissent_us: AtomicI64::new(0),
+            agreed_us: AtomicU64::new(0),
         };
         clock.set(host.offset_us(), state, state == ClockState::Right);
         clock
@@ -120,6 +123,20 @@ impl NodeClock {
     #[must_use]
     pub fn dissent_us(&self) -> Option<i64> {
         Some(self.dissent_us.load(Ordering::Relaxed)).filter(|it| *it != 0)
+    }
+
+    /// See [`NodeClock::agreed_time`].
+    #[doc(hidden)]
+    pub fn set_agreed_time(&self, time: WallMicros) {
+        self.agreed_us.store(time.0, Ordering::Relaxed);
+    }
+
+    /// The latest time at which the clock of another node has agreed with this one, or 0. Unless both clocks were wrong,
+    /// that time has passed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn agreed_time(&self) -> WallMicros {
+        WallMicros(self.agreed_us.load(Ordering::Relaxed))
     }
 
     /// Wall time at this reading of the host's monotonic clock.

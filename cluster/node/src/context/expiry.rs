@@ -7,7 +7,7 @@ use annulus_cluster::anti_entropy::Tracking;
 use annulus_cluster::internal::ClockRange;
 use annulus_cluster::linearizable::expiry::ExpiryView;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::WallMicros;
+use annulus_engine::model::{NodeClock, WallMicros};
 use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
@@ -19,8 +19,6 @@ use crate::metadata::upgrade::Feature;
 const PERIOD_US: u64 = 10_000_000;
 /// The same for a single node, which need not allow for other clocks.
 const SINGLE_PERIOD_US: u64 = 250_000;
-/// The period of the confirmed time. Within two periods, the probes of a node reveal that its clocks have jumped.
-const CONFIRMATION_PERIOD_US: u64 = 2_000_000;
 
 impl<D: Disk, R: Runtime> Context<D, R> {
     /// Applies only to records that are read after this call.
@@ -62,22 +60,13 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         self.runtime.node_clock()?.dissent_us()
     }
 
-    fn is_clock_undisputed(&self) -> bool {
-        !self.expiry_view().is_clock_unchecked && self.dissent_us().is_none()
-    }
-
-    /// Limits compaction to a time that this node's clock has shown before most members sent further heartbeats, without
-    /// any of them contradicting it. Their timestamps alone prove nothing, because those follow a clock that was ahead.
-    pub(crate) fn advance_confirmed_time(&mut self, tracking: &Tracking) {
-        if self.network.topology.is_alone() || !self.services.obeys(SafetyRule::CompareClocks) {
-            return self.store.limit_expiry(None);
-        }
-        let (moment, last) = (self.moment(), self.store.clock_last());
-        let is_undisputed = self.is_clock_undisputed();
-        self.confirmed_time.advance(moment, last, CONFIRMATION_PERIOD_US, |time| {
-            is_undisputed && tracking.majority_clock() >= time
-        });
-        self.store.limit_expiry(Some(self.confirmed_time.time()));
+    /// Limits compaction to a time that the clock of another node has shown too. Timestamps would prove nothing, because
+    /// they follow a clock that was ahead.
+    pub(crate) fn limit_compaction_to_agreed_time(&self) {
+        let is_checked =
+            !self.network.topology.is_alone() && self.services.obeys(SafetyRule::CompareClocks);
+        let clock = self.runtime.node_clock().filter(|_| is_checked);
+        self.store.limit_expiry(clock.map(NodeClock::agreed_time));
     }
 
     /// Call it before purge floors are set, because they may cover the values of a new namespace.
@@ -93,7 +82,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             horizon.advance(moment, last, SINGLE_PERIOD_US, |time| {
                 self.store.complete_up_to(self.wall) >= time
             });
-        } else if self.is_clock_undisputed() {
+        } else if !self.expiry_view().is_clock_unchecked && self.dissent_us().is_none() {
             horizon.advance(moment, last, PERIOD_US, |time| {
                 let mut held = topology.partitions().filter(|it| tracking.is_holder(*it));
                 held.all(|partition| self.as_of(tracking, partition) >= time)

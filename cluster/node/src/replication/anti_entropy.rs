@@ -78,7 +78,7 @@ impl AntiEntropy {
             cx.store.index_namespaces();
         }
         feeds.retain_deletes(cx, &replica.tracking);
-        cx.advance_confirmed_time(&replica.tracking);
+        cx.limit_compaction_to_agreed_time();
         cx.advance_expiry_horizon(&replica.tracking);
         let mut view = View { shard: &cx.store, wall: cx.wall };
         let AntiEntropy { next_exchange, next_check, next_fallback, gaps, renewal, can_vote } =

@@ -81,6 +81,9 @@ impl Clock {
         // A node that reports its own clock as wrong does not contradict this one.
         let dissent_us = monitor.dissent_us(|node| cx.can(node, STAMPS, None));
         clock.set_support(monitor.is_confirmed(), dissent_us);
+        if let Some(time) = monitor.agreed_time() {
+            clock.set_agreed_time(time);
+        }
         let before = cx.watched.serving.clock();
         let is_off = |state: ClockState| matches!(state, ClockState::Off(_));
         match judged.state {

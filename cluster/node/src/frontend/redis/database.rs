@@ -20,7 +20,7 @@ use crate::frontend::redis::permissions::authorize;
 use crate::frontend::redis::session::RedisSession;
 use crate::frontend::redis::step::Step;
 use crate::frontend::redis::transfer::Transfer;
-use crate::frontend::redis::walk::{Kind, Walk};
+use crate::frontend::redis::walk::{Kind, OUTDATED_MAP, Walk};
 use crate::frontend::redis::{Begun, RedisHandler, cluster, own_slots, refuse};
 use crate::metadata::namespaces::{Level, Mode, Namespace, Schema};
 use crate::metadata::redis::{DATABASES, namespace_of};
@@ -219,8 +219,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                     return refuse(session, out, &CommandError::Minority.to_string());
                 }
                 _ if lists_own_slots => match own_slots::share(self, &mut session.client) {
-                    Ok(share) => walk.require_share(share),
-                    Err(what) => return refuse(session, out, &what.to_string()),
+                    Some(share) => walk.require_share(share),
+                    None => return refuse(session, out, OUTDATED_MAP),
                 },
                 _ => walk.divide_among(self.cx.network.topology.nodes().len()),
             }

@@ -44,11 +44,6 @@ pub(super) enum CommandError {
          ordinary client on the `redis-listen` port"
     )]
     Minority,
-    #[error(
-        "CLUSTERDOWN cannot list keys: the slot map has changed; reload it with CLUSTER SLOTS, and repeat the command \
-         on all nodes"
-    )]
-    OutdatedSlotMap,
     /// The reply to the failed creation of the database.
     #[error("{0}")]
     CreationFailed(String),

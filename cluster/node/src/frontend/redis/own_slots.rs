@@ -3,14 +3,13 @@
 //! A client with an outdated map would miss keys. A node therefore refuses the first listing of a connection after the map
 //! has changed, with an error on which some clients reload their map. `listing.rs` has the default behaviour.
 //!
-//! Invariant: a node lists its slots only after all nodes that are up have confirmed the map, and are a majority.
+//! Invariant: a node replies only after all nodes that are up have confirmed the map, and are a majority.
 
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::cluster::{Share, live_nodes, map_version, own_share};
-use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::session::Client;
 
 /// Records that the connection receives the current map.
@@ -25,15 +24,12 @@ pub(super) fn note_map_read<D: Disk, R: Runtime>(
     }
 }
 
-/// The slots for a listing that begins now.
-///
-/// # Errors
-/// The client must reload its map. A connection gets this error once for a change, because the client may reload the map
-/// through any other connection.
+/// The slots for a listing that begins now, or `None` if the client must reload its map. A connection gets that result once
+/// for a change, because the client may reload the map through any other connection.
 pub(super) fn share<D: Disk, R: Runtime>(
     handler: &RedisHandler<'_, D, R>,
     client: &mut Client,
-) -> Result<Share, CommandError> {
+) -> Option<Share> {
     let version = map_version(handler);
     let mut is_current = std::mem::replace(&mut client.map_version, version) == version;
     let is_first = !std::mem::replace(&mut client.is_map_checked, true);
@@ -41,5 +37,5 @@ pub(super) fn share<D: Disk, R: Runtime>(
         let map = live_nodes(handler).checksum();
         is_current = !handler.cx.network.map_readers.addresses().take_outdated(from, map);
     }
-    own_share(handler).filter(|_| is_current).ok_or(CommandError::OutdatedSlotMap)
+    own_share(handler).filter(|_| is_current)
 }

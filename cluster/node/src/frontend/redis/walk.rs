@@ -22,7 +22,6 @@ use annulus_net::wire::response::{Failure, PageRef};
 use annulus_net::wire::scan::{KEYS_ONLY, QUORUM_REQUIRED, Scan};
 
 use crate::frontend::redis::cluster::Share;
-use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::listing::{Contribution, ListingCommand};
 use crate::frontend::redis::operation::error_of;
 
@@ -45,6 +44,8 @@ const _: () = assert!(HAS_SHARE == CURSOR_MAX && MEMBERS_MAX <= 1 << SHARE_FIELD
 const NAMES_SIZE_MAX: usize = 4 << 20;
 /// Further nodes do not raise that limit, because a reply is held in memory as a whole.
 const SHARING_NODES_MAX: usize = 8;
+pub(super) const OUTDATED_MAP: &str = "CLUSTERDOWN cannot list keys: the slot map has changed; reload it with CLUSTER \
+    SLOTS, and repeat the command on all nodes";
 const NOT_COUNTED: &str = "CLUSTERDOWN cannot count keys: the client may be using an outdated slot map, or a \
     node has just stopped or started; use the `redis-listen` port, or count the distinct keys that SCAN returns from \
     all nodes";
@@ -64,8 +65,6 @@ enum Division {
     Settled,
     /// The next step requests that.
     Unknown,
-    /// The walk lists these slots, or fails. The next step requests the confirmation of the map.
-    Unconfirmed(Share),
     /// The client may ask the other nodes later, so the division must still hold when the walk replies.
     Provisional(Contribution),
     /// The reply is ready, with this cursor, and the next step requests the division again.
@@ -93,6 +92,8 @@ pub(crate) struct Walk {
     /// Only the keys in these slots.
     share: Option<Share>,
     division: Division,
+    /// The walk fails if its division is not confirmed, instead of listing all keys.
+    is_share_fixed: bool,
     /// RANDOMKEY has begun again at the first key.
     is_again: bool,
 }
@@ -130,6 +131,7 @@ impl Walk {
             total: 0,
             share: None,
             division: Division::Settled,
+            is_share_fixed: false,
             is_again: false,
         }
     }
@@ -161,11 +163,12 @@ impl Walk {
         self.names_size_max = node_count.clamp(1, SHARING_NODES_MAX) * NAMES_SIZE_MAX;
     }
 
-    /// Lists these slots if the other nodes confirm the map, and fails otherwise.
+    /// Lists these slots, and fails unless the other nodes confirm the map before the reply.
     pub(super) fn require_share(&mut self, share: Share) {
         self.divide_among(share.count);
         self.restrict(share);
-        self.division = Division::Unconfirmed(share);
+        self.division = Division::Provisional(Contribution::Slots(share));
+        self.is_share_fixed = true;
     }
 
     /// Keeps the slots of its cursor, even if the nodes divide the keys differently by now.
@@ -175,7 +178,7 @@ impl Walk {
 
     /// Whether the next step requests the [`Contribution`], instead of [`Self::scan`].
     pub(super) fn needs_contribution(&self) -> bool {
-        matches!(self.division, Division::Unknown | Division::Unconfirmed(_) | Division::Due(..))
+        matches!(self.division, Division::Unknown | Division::Due(..))
     }
 
     pub(super) fn listing_command(&self) -> ListingCommand<'_> {
@@ -196,12 +199,6 @@ impl Walk {
     ) -> bool {
         let contribution = answer.ok().and_then(|body| serde_json::from_slice(body).ok());
         match (std::mem::replace(&mut self.division, Division::Settled), contribution) {
-            (Division::Unconfirmed(share), Some(Contribution::Slots(now))) if share == now => {}
-            (Division::Unconfirmed(_), _) => {
-                let outdated = |_| CommandError::OutdatedSlotMap.to_string();
-                reply.error(&answer.map_or_else(error_of, outdated));
-                return true;
-            }
             (Division::Unknown, Some(Contribution::All)) => {
                 self.division = Division::Provisional(Contribution::All);
             }
@@ -214,6 +211,10 @@ impl Walk {
             }
             (Division::Due(read, cursor), Some(now)) if read == now => {
                 return self.finish(cursor, reply);
+            }
+            _ if self.is_share_fixed => {
+                reply.error(&answer.map_or_else(error_of, |_| OUTDATED_MAP.to_owned()));
+                return true;
             }
             // The index differs if the client has continued its SCAN on another node.
             (Division::Due(Contribution::Slots(read), _), Some(Contribution::Slots(now)))
@@ -333,7 +334,7 @@ impl Walk {
     fn finish(&mut self, cursor: Option<u64>, reply: &mut Reply<'_>) -> bool {
         // Only a cursor with a share brings the next call back here.
         if let Division::Provisional(read) = self.division
-            && (self.share.is_none() || cursor.is_none())
+            && (self.share.is_none() || cursor.is_none() || self.is_share_fixed)
         {
             self.division = Division::Due(read, cursor);
             return false;

@@ -2,7 +2,7 @@
 //!
 //! The function of a blocking update could be waiting for another update of its key, so it keeps its turn only for a
 //! while. A function that returns although no other update has progressed was merely slow. The functions after it then
-//! keep their turns longer, until the key has no more updates.
+//! keep their turns longer, and each faster one halves that time.
 //!
 //! Invariant: an update that waits behind a slow function makes an attempt at its deadline instead of expiring.
 
@@ -43,6 +43,7 @@ pub(super) struct Turn<'a> {
     rank: Option<u64>,
     /// The duration of the last run of the function, or 0 if that was not slow.
     run_ns: u64,
+    began: Instant,
     /// When the last attempt may begin.
     deadline: Instant,
     is_extended: bool,
@@ -70,6 +71,7 @@ impl Turn<'_> {
             guard: None,
             rank: None,
             run_ns: 0,
+            began: client.pool.timer.clock.now(),
             deadline,
             is_extended: false,
         }
@@ -77,6 +79,11 @@ impl Turn<'_> {
 
     pub(super) fn deadline(&self) -> Instant {
         self.deadline
+    }
+
+    /// Whether a slow function of this line has run since this update began.
+    fn has_met_slow_function(&self) -> bool {
+        self.line.last_slow_ns.load(SeqCst) > self.began.0
     }
 
     /// Waits for the turn, unless the update has it, or was called by a function of the same line.
@@ -87,7 +94,7 @@ impl Turn<'_> {
             self.rank = Some(guard.rank());
             match self.client.wait_for_turn(&guard, self.deadline).await {
                 Ok(()) => self.guard = Some(guard),
-                Err(_) if self.line.has_slow_function.load(SeqCst) => {}
+                Err(_) if self.has_met_slow_function() => {}
                 Err(expired) => return Err(expired),
             }
         }
@@ -113,8 +120,11 @@ impl Turn<'_> {
         self.guard = lock(&lapsing.guard).take();
         let run_ns = timer.clock.now().nanos_since(began);
         self.run_ns = if run_ns < SLOW_RUN_NS { 0 } else { run_ns };
+        if self.run_ns > 0 {
+            line.last_slow_ns.fetch_max(began.after_nanos(run_ns).0, SeqCst);
+        }
         if line.attempts_ended.load(SeqCst) == ended_before {
-            line.run_ns_max.fetch_max(self.run_ns, SeqCst);
+            line.run_ns_max.store(self.run_ns.max(line.run_ns_max.load(SeqCst) / 2), SeqCst);
         }
         result
     }
@@ -125,7 +135,7 @@ impl Turn<'_> {
         let has_overlapped = self.line.attempts_begun.load(SeqCst) - attempt.ended_before > 1;
         let needed = self.client.pool.timer.clock.now().after_nanos(SLOW_RUN_NS + 2 * self.run_ns);
         if has_overlapped
-            && self.line.has_slow_function.load(SeqCst)
+            && self.has_met_slow_function()
             && needed > self.deadline
             && !self.is_extended
         {
@@ -155,7 +165,7 @@ struct LapsingTurn {
 impl Ticked for LapsingTurn {
     fn tick(&self, now: Instant) -> bool {
         if now >= self.slow_at {
-            self.line.has_slow_function.store(true, SeqCst);
+            self.line.last_slow_ns.fetch_max(now.0, SeqCst);
         }
         if now >= self.until {
             // Under the lock, so that the update has left the queue before it enters again.

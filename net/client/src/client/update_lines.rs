@@ -7,7 +7,7 @@
     reason = "client threads share state; shards never run this code"
 )]
 
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, Weak};
 
 use ahash::AHashMap;
@@ -40,9 +40,10 @@ impl Lines {
 pub(super) struct Line {
     pub(super) attempts_begun: AtomicU64,
     pub(super) attempts_ended: AtomicU64,
-    /// The longest run of a slow function during which no other attempt has ended.
+    /// The longest recent run of a slow function during which no other attempt has ended.
     pub(super) run_ns_max: AtomicU64,
-    pub(super) has_slow_function: AtomicBool,
+    /// When a slow function last ran, in nanoseconds of the client's clock, or 0.
+    pub(super) last_slow_ns: AtomicU64,
 }
 
 #[cfg(test)]

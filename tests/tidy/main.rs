@@ -571,14 +571,15 @@ fn code_and_docs_use_standard_terms() {
     ];
     // Names that dashboards know stay.
     let public = ["gossip_rumours", "gossip_accusations", "catalogue_base64", "\"story\""];
-    // The upgrade notes name items of the first release.
+    // The upgrade notes and the log targets name items of the first release.
     let first_release =
         ["annulus::pump", "pumpoptions", "pump::set_catalogue", "::catalogue", "adopt_catalogue"];
     let mut found = Vec::new();
     for source in files("rs").iter().chain(&files("md")) {
-        let is_upgrade_page = source.path == "docs/operating/upgrade.md";
+        let may_name_them =
+            ["docs/operating/upgrade.md", "src/config/logging/levels.rs"].contains(&&*source.path);
         for (index, line) in source.text.lines().enumerate() {
-            let names = public.iter().chain(first_release.iter().filter(|_| is_upgrade_page));
+            let names = public.iter().chain(first_release.iter().filter(|_| may_name_them));
             let line = names.fold(line.to_lowercase(), |line, name| line.replace(name, ""));
             let old = words.iter().filter(|word| line.contains(**word));
             found.extend(old.map(|word| format!("{}:{}: {word}", source.path, index + 1)));

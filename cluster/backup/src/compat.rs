@@ -1,4 +1,4 @@
-//! Turns errors that exist only as text into typed causes.
+//! Turns errors that exist only as text into typed causes, and keeps a released constant.
 //!
 //! Invariant: no other module of this crate looks at the text of an error. The formats of earlier releases, which are
 //! still read and written, are in `legacy.rs`.
@@ -49,6 +49,11 @@ pub(super) fn is_read_error(error: &impl std::fmt::Display) -> bool {
 
 fn find_cause<T>(message: &str, causes: [(&str, T); 2]) -> Option<T> {
     causes.into_iter().find(|(text, _)| message.contains(text)).map(|(_, cause)| cause)
+}
+
+impl crate::reply::Offer {
+    /// The format version from which a node may send `Partial`.
+    pub const PARTIAL_LEVEL: u16 = annulus_node::internal::Feature::PartialOffers.level();
 }
 
 #[cfg(test)]
@@ -105,9 +110,4 @@ mod tests {
         assert_eq!(refusal_of(missing), Some(JournalRefusal::NotRecorded));
         assert_eq!(refusal_of("too many changes of namespaces"), None);
     }
-}
-
-impl crate::reply::Offer {
-    /// The format version from which a node may send `Partial`.
-    pub const PARTIAL_LEVEL: u16 = annulus_node::internal::Feature::PartialOffers.level();
 }

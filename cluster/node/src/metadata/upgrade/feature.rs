@@ -22,7 +22,7 @@ macro_rules! features {
             }
         }
 
-        const _: () = assert!($($level <= super::LEVELS.highest)&&*);
+        $(const _: () = assert!($level <= super::LEVELS.highest);)*
     };
 }
 

@@ -204,7 +204,9 @@ pub(super) fn lines_of(
     let state = KeyState::of_record(&record).map_err(|error| {
         Failure::new(Exit::Unreachable, format!("the node sent an invalid record: {error}"))
     })?;
-    let lines = state.siblings().iter().filter(|sibling| versions || sibling.is_live(now));
+    // Without `versions`, the replicas have left out the expired values, and one node's clock must not overrule them.
+    let expired_by = if versions { now } else { WallMicros(0) };
+    let lines = state.siblings().iter().filter(|sibling| versions || sibling.is_live(expired_by));
     let expiry = |expiry_ms: u64| match expiry_ms {
         // Written explicitly: the target namespace may have a default time to live.
         0 => Expiry::After(Span::default()),
@@ -216,7 +218,7 @@ pub(super) fn lines_of(
     };
     let mut lines: Vec<Line> = lines
         .map(|sibling| {
-            let is_live = sibling.is_live(now);
+            let is_live = sibling.is_live(expired_by);
             let (key, item) = key_and_item(record.namespace, record.key);
             Line {
                 key,
@@ -258,10 +260,16 @@ mod tests {
     }
 
     #[test]
-    fn deletes_and_expired_values_appear_only_with_versions() {
+    fn value_that_the_scan_has_returned_is_exported_whatever_the_clock_shows() {
+        let lines = lines_of(&record(Kind::Put, 5_000), WallMicros(9_000_000), how(false, false));
+        assert_eq!(lines.unwrap()[0].value.as_deref(), Some(&b"v"[..]));
+    }
+
+    #[test]
+    fn deletes_and_expired_values_have_no_value_with_versions() {
         let now = WallMicros(5_000_000);
+        assert!(lines_of(&record(Kind::Delete, 0), now, how(false, false)).unwrap().is_empty());
         for record in [record(Kind::Delete, 0), record(Kind::Put, 5_000)] {
-            assert!(lines_of(&record, now, how(false, false)).unwrap().is_empty());
             let lines = lines_of(&record, now, how(true, false)).unwrap();
             assert_eq!(lines[0].value, None);
             assert_eq!(lines[0].version.as_deref(), Some("abc-2-1"));

@@ -250,10 +250,10 @@ pub(super) fn run(arguments: ImportArguments) -> Outcome {
         return Err(Failure::usage(message));
     }
     let ((namespace, client), name) = (target?, &arguments.namespace.ns);
-    let mut reader = Reader::new(records, &options, &client, name);
+    let mut reader = Reader::new(records, &options, &client, name, Vec::new());
     if arguments.fail_on_warning && !file.is_stream() {
-        check_for_warnings(reader).inspect_err(|_| file.bar.finish_and_clear())?;
-        reader = Reader::new(open(file.unpack()?)?, &options, &client, name);
+        let printed = check_for_warnings(reader).inspect_err(|_| file.bar.finish_and_clear())?;
+        reader = Reader::new(open(file.unpack()?)?, &options, &client, name, printed);
     }
     let open_checkpoint = |path| {
         let mut checkpoint = Checkpoint::open(path, &client, &format!("--ns {name}"))?;
@@ -263,13 +263,13 @@ pub(super) fn run(arguments: ImportArguments) -> Outcome {
     store(reader, Import::new(&namespace, &arguments, file.bar.clone()), checkpoint, &arguments)
 }
 
-/// Reads a whole file without storing it, and fails if it causes a warning.
-fn check_for_warnings(mut reader: Reader) -> Result<(), Failure> {
+/// Reads a whole file without storing it, and fails if it causes a fatal warning. Returns the others.
+fn check_for_warnings(mut reader: Reader) -> Result<Vec<String>, Failure> {
     while reader.next()?.is_some() {}
     reader.finish();
     reader.explain_no_rows()?;
     match reader.has_fatal_warning {
-        false => Ok(()),
+        false => Ok(reader.warnings),
         true => Err(Failure::usage(format!("{}. Nothing was stored", fatal_warning().message))),
     }
 }

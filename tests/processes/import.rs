@@ -65,7 +65,8 @@ fn resemblance_to_another_format_is_reported_but_not_fatal() {
         ("c.csv", "key,value\nhome,\\\\nas\n", "home", r"\\nas"),
     ] {
         let import = ["import", &file(&dir, name, text), "--fail-on-warning"];
-        assert!(server.cli(&import).expect_code(0).stderr.contains("--format"), "{name}");
+        let stderr = server.cli(&import).expect_code(0).stderr;
+        assert_eq!(stderr.matches("warning: ").count(), 1, "{stderr}");
         assert_eq!(server.cli(&["get", key]).text(), value);
     }
 }

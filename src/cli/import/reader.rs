@@ -31,6 +31,8 @@ pub(super) struct Reader {
     pub(super) warnings: Vec<String>,
     /// Whether one of them stops an import with `--fail-on-warning`.
     pub(super) has_fatal_warning: bool,
+    /// The warnings that an earlier pass over the same file has printed.
+    printed: Vec<String>,
 }
 
 impl Reader {
@@ -40,6 +42,7 @@ impl Reader {
         options: &FormatOptions,
         client: &BlockingClient,
         namespace: &str,
+        printed: Vec<String>,
     ) -> Reader {
         let limit = client.welcome().map_or(0, |welcome| welcome.limits.value_size_max);
         records.set_size_max(line_size_max(limit as usize));
@@ -58,6 +61,7 @@ impl Reader {
             overwritten: has_siblings.then_some(0),
             warnings: Vec::new(),
             has_fatal_warning: false,
+            printed,
         };
         warnings.iter().for_each(|warning| reader.warn(warning));
         reader
@@ -112,7 +116,9 @@ impl Reader {
     }
 
     fn warn(&mut self, warning: &Warning) {
-        print_error(&format!("warning: {warning}"));
+        if !self.printed.contains(&warning.to_string()) {
+            print_error(&format!("warning: {warning}"));
+        }
         self.warnings.push(warning.to_string());
         self.has_fatal_warning |= warning.is_fatal();
     }

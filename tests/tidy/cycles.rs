@@ -13,7 +13,6 @@ const KNOWN_CYCLES: &[&str] = &[
     "cluster/backup/src/: destination settings",
     "cluster/backup/src/: target upload",
     "cluster/node/src/commands/: change error recovery",
-    "cluster/node/src/context/: done sizes",
     "cluster/node/src/frontend/: access clients entry handler native redis",
     "cluster/node/src/frontend/native/: connections in_order pages sessions work",
     "cluster/node/src/frontend/redis/: change error key_command quota script session step transaction",

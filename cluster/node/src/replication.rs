@@ -263,13 +263,6 @@ impl Replication {
         self.window.0
     }
 
-    /// Lets this loop iteration begin the next catch-up, if a bulk one has just ended.
-    pub(crate) fn continue_bulk_catch_up(&mut self, now: Instant) {
-        if self.replica.tracking.continues_bulk() {
-            self.anti_entropy.next_exchange = now;
-        }
-    }
-
     /// Adds the hint metrics.
     pub(crate) fn note_hints(&self, snapshot: &mut ShardSnapshot) {
         self.replica.hints.note_in(snapshot);

@@ -16,6 +16,7 @@ use annulus_net::wire::response::{
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
 
+use crate::commands::error::AdminError;
 use crate::commands::redis::{ScriptRequest, SharedScript};
 use crate::context::Context;
 
@@ -282,6 +283,14 @@ pub(crate) trait Responder {
 
     /// Executes another node's request on the cache of Redis scripts. Returns the script that it asks for, if any.
     fn serve_script_request(&mut self, request: &ScriptRequest) -> Option<SharedScript>;
+
+    /// Sends the reply to an admin command to its origin.
+    fn answer_admin<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        origin: Origin,
+        reply: Result<Vec<u8>, AdminError>,
+    );
 
     /// Sends a page of a scan to its origin. `next` is where the next page begins.
     fn answer_page<D: Disk, R: Runtime>(

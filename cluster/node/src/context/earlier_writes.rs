@@ -10,13 +10,11 @@ use ahash::AHashMap;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::PeerMessage;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Dot, Instant, NamespaceId, Timestamp, Token, VersionVector};
+use annulus_engine::model::{Dot, Instant, NamespaceId, Timestamp, Token};
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::status::Status;
 use smallvec::SmallVec;
 
 use crate::context::Context;
-use crate::context::answer::Origin;
 use crate::context::links::Lane;
 
 /// The status of a `ForwardDone` that answers no request. Its body is the timestamp of the sender's last write.
@@ -62,20 +60,6 @@ impl EarlierWrites {
             .flatten()
             .copied()
     }
-}
-
-/// A delete of all siblings whose coordinator may lack earlier puts.
-#[derive(Debug)]
-pub(crate) struct OrderedDelete {
-    pub(crate) origin: Origin,
-    pub(crate) deadline: Instant,
-    /// The encoded request.
-    pub(crate) body: Vec<u8>,
-    pub(crate) puts: VersionVector,
-    /// The reply to the client's own delete, once that has succeeded.
-    pub(crate) written: Option<Vec<u8>>,
-    /// The reply that has just arrived.
-    pub(crate) reply: Option<(Status, Vec<u8>)>,
 }
 
 impl<D: Disk, R: Runtime> Context<D, R> {

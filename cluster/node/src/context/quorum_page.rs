@@ -25,6 +25,7 @@ use annulus_net::wire::scan::{KEYS_ONLY, READS, Scan, TOMBSTONES};
 use annulus_net::wire::status::Status;
 
 use crate::context::answer::Origin;
+use crate::context::done::{Service, ServiceResult};
 use crate::context::serving::RequestKind;
 
 /// Most keys of a local page, including deleted ones.
@@ -515,4 +516,11 @@ pub(crate) enum PageStep {
     },
     /// Some of the keys that differ were read. No further read begins after `until`.
     KeysRead { page: QuorumPage, replies: Vec<Option<RawReply>>, until: Instant },
+}
+
+/// The result of a task of a scan.
+pub(crate) struct ScanResult(pub(crate) PageRequest, pub(crate) PageStep);
+
+impl ServiceResult for ScanResult {
+    const SERVICE: Service = Service::Scan;
 }

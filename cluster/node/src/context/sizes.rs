@@ -24,7 +24,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{SampledItem, ScanRequest};
 
 use self::tally::{CountingRules, Tally};
-use crate::context::done::Done;
+use crate::context::done::{Service, ServiceResult};
 use crate::context::groups::{GroupCensus, warn_of_growth};
 use crate::context::quotas::StoredBytes;
 use crate::context::{Context, TaskOwner};
@@ -271,16 +271,7 @@ fn begin_count<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
         }
         let expires = tallies.values().filter_map(|tally| tally.changes_at_ms).min();
         let groups = census.finish();
-        Done::Sized(Counted {
-            stored,
-            expiring,
-            cluster_bytes,
-            groups,
-            seen,
-            expires,
-            began,
-            read_bytes,
-        })
+        Counted { stored, expiring, cluster_bytes, groups, seen, expires, began, read_bytes }.done()
     });
 }
 
@@ -304,6 +295,10 @@ pub(crate) fn counted<D: Disk, R: Runtime>(cx: &mut Context<D, R>, counted: Coun
         cluster_bytes,
         read_bytes: cx.watched.sizes.read_bytes + read_bytes,
     };
+}
+
+impl ServiceResult for Counted {
+    const SERVICE: Service = Service::Sizes;
 }
 
 #[cfg(test)]

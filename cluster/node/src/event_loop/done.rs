@@ -3,9 +3,9 @@
 //! Invariant: every request that waits for a task is answered once, when the task ends or when the deadline
 //! passes.
 
-use annulus_cluster::message::WriteResult;
+use std::any::Any;
+
 use annulus_engine::disk::Disk;
-use annulus_engine::model::Record;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Outcome;
@@ -13,7 +13,7 @@ use annulus_net::wire::response::ReadInfo;
 
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, PeerRequest, Responder};
-use crate::context::done::{Done, Reader};
+use crate::context::done::{Done, Reader, Service, ServiceResult};
 use crate::context::reply::{client_message, context_of, with_read_answer, with_record_of};
 use crate::context::wait_queue::WaitReason;
 use crate::context::{Context, sizes};
@@ -21,10 +21,11 @@ use crate::frontend::clients::Clients;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
 use crate::replication::Replication;
-use crate::replication::anti_entropy::streaming::catch_up::send_page;
-use crate::replication::membership::truncation::note_switch_reply;
+use crate::replication::anti_entropy::streaming::StreamingResult;
+use crate::replication::commands::CommandStep;
+use crate::replication::membership::MembershipResult;
 use crate::replication::requests::coordinator::scan::quorum::continue_page;
-use crate::replication::requests::feed;
+use crate::replication::requests::feed::FeedResult;
 
 impl Done {
     /// Attributes the last wait of a replicated request to this shard's own part of it.
@@ -36,13 +37,8 @@ impl Done {
                 cx.timings.waited(operations.origin_of(*op), Stage::Disk)
             }
             Done::Read(Reader::Peer { request, .. }, _) => cx.timings.finish_replica_read(*request),
-            Done::KeyRead(read, _) | Done::Read(Reader::Proposer(read), _)
-                if read.from.is_none() =>
-            {
+            Done::Read(Reader::Proposer(read), _) if read.from.is_none() => {
                 cx.timings.waited(keys.origin_of(read.id), Stage::Disk)
-            }
-            Done::KeyBalloted { id, .. } | Done::ProposalSynced { id, .. } => {
-                cx.timings.waited(keys.origin_of(*id), Stage::LogSync)
             }
             _ => {}
         }
@@ -109,15 +105,6 @@ impl Done {
                     Err(error) => error.with_answer(|answer| clients.answer(cx, origin, answer)),
                 }
             }
-            Done::Scan(page) => {
-                let (request, step) = *page;
-                continue_page(replication, cx, clients, request, step);
-            }
-            Done::Changes(step) => {
-                let (poll, step) = *step;
-                feed::continue_poll(replication, cx, clients, poll, step);
-            }
-            Done::VotesCast(votes) => feed::votes::reply(cx, clients, *votes),
             Done::LookedUp { key, has_record } => {
                 if let Some(delete) = cx.queue.first_of(key)
                     && delete.attempt.waited == Some(WaitReason::Lookup)
@@ -125,31 +112,7 @@ impl Done {
                     delete.attempt.has_record = Some(has_record);
                 }
             }
-            Done::Deleted(delete) => replication.continue_ordered_delete(cx, clients, *delete),
-            Done::Sized(counted) => sizes::counted(cx, counted),
             Done::Admin { origin, reply } => clients.answer_admin(cx, origin, reply),
-            Done::Agreed { origin, deadline, level } => {
-                replication.commands().raise_level(cx, origin, deadline, level)
-            }
-            Done::Checked { origin, deadline, change } => match change {
-                Ok(change) => replication.commands().propose(cx, origin, deadline, *change),
-                Err(refusal) => clients.answer_admin(cx, origin, Err(refusal)),
-            },
-            Done::Recovery { origin, deadline, plan, method } => {
-                let forwards = &mut replication.forwards;
-                crate::replication::commands::recovery::apply(
-                    cx, forwards, origin, deadline, *plan, method,
-                )
-            }
-            Done::Places(known) => {
-                replication.moves.places_known(cx, &mut replication.registers, known)
-            }
-            Done::Switched(reply) => note_switch_reply(cx, reply),
-            Done::Changed(change) => {
-                replication.registers.changed(cx, &mut replication.forwards, change)
-            }
-            Done::Voted { from, vote } => replication.registers.voted(cx, from, vote),
-            Done::Recalled(has_word) => replication.registers.recalled(cx, has_word),
             Done::Merged { origin, merged } => match (origin, merged) {
                 (Some(PeerRequest { from, id }), Ok(())) => cx.acknowledge(from, id),
                 (Some(PeerRequest { from, id }), Err(error)) => cx.refuse_write(from, id, &error),
@@ -168,20 +131,6 @@ impl Done {
             Done::Read(Reader::Follower { batch, at }, found) => {
                 replication.follower_read(cx, batch, at, found.as_ref().ok())
             }
-            Done::KeyBalloted { id, version, is_drawn } => {
-                replication.keys.balloted(id, version, is_drawn)
-            }
-            Done::ProposalSynced { id, ballot, is_synced } => {
-                replication.keys.stored_here(cx, id, ballot, is_synced);
-            }
-            Done::AcceptSynced { from, id, synced } => match synced {
-                Ok(()) => cx.network.answer_write(from, id, WriteResult::Durable),
-                Err(error) => cx.refuse_write(from, id, &error),
-            },
-            Done::KeyRead(query, found) => {
-                let found = found.as_ref().map(|it| it.as_ref().map(Record::as_ref));
-                replication.keys.read_done(cx, &replication.replica, query, found)
-            }
             Done::Read(Reader::Proposer(query), found) => replication.keys.read_done(
                 cx,
                 &replication.replica,
@@ -191,24 +140,36 @@ impl Done {
             Done::Read(Reader::BatchedWrite(id), found) => {
                 replication.keys.batched_write_read(cx, id, found.as_ref().ok())
             }
-            Done::Adopted(adopted) => {
-                if let Err(error) = adopted {
-                    let what = error.to_string();
-                    tracing::warn!(what, "cannot apply the schema from another node");
-                }
-            }
-            Done::SyncServed { to, page } => send_page(cx, to, page),
-            Done::SyncMerged { id, merged } => {
-                replication.catch_up.merged(cx, &mut replication.replica.tracking, id, merged);
-                replication.continue_bulk_catch_up(cx.now);
-            }
-            Done::RepairRead { repairer, id, read } => {
-                replication.repair.read_done(cx, &repairer, id, read)
-            }
-            Done::RepairMerged { from, id, merged } => {
-                replication.repair.merged(cx, from, id, merged)
-            }
-            Done::Rebuilt { id } => replication.rebuild.task_done(cx, id),
+            Done::Paxos(io) => io.finish(cx, &mut replication.keys, &replication.replica),
+            Done::Service(service, result) => deliver(cx, replication, clients, service, result),
         }
+    }
+}
+
+/// Passes a result to the service that has defined it.
+#[inline(never)]
+fn deliver<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    replication: &mut Replication,
+    clients: &mut Clients<'_>,
+    service: Service,
+    result: Box<dyn Any>,
+) {
+    fn typed<T: ServiceResult>(result: Box<dyn Any>) -> T {
+        *result.downcast().expect("a service has one type of task results")
+    }
+    match service {
+        Service::Scan => continue_page(replication, cx, clients, typed(result)),
+        Service::Feed => FeedResult::finish(typed(result), cx, replication, clients),
+        Service::OrderedDelete => replication.continue_ordered_delete(cx, clients, typed(result)),
+        Service::Operator => {
+            CommandStep::finish(typed(result), cx, replication.commands(), clients)
+        }
+        Service::Membership => {
+            let Replication { registers, moves, forwards, .. } = replication;
+            MembershipResult::finish(typed(result), cx, registers, moves, forwards);
+        }
+        Service::Streaming => StreamingResult::finish(typed(result), cx, replication),
+        Service::Sizes => sizes::counted(cx, typed(result)),
     }
 }

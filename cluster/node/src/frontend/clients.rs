@@ -164,6 +164,27 @@ impl Responder for Clients<'_> {
         script_sharing::serve(self.connections.redis.scripts.as_mut()?, request)
     }
 
+    fn answer_admin<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        origin: Origin,
+        reply: Result<Vec<u8>, AdminError>,
+    ) {
+        match (reply, origin) {
+            (Ok(json), Origin::Connection(connection, ticket)) => {
+                self.reply(connection, |replies| replies.json(ticket, json));
+            }
+            (Ok(json), origin) => {
+                self.answer(cx, origin, &Answer::Raw(Status::OK, Value::Whole(&json)))
+            }
+            (Err(error), origin) => {
+                let message = error.to_string();
+                let failure = Failure::new(error.status(), &message);
+                self.answer(cx, origin, &Answer::Failure(failure));
+            }
+        }
+    }
+
     fn answer_page<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
@@ -270,27 +291,6 @@ impl Clients<'_> {
             self.connections.batches.remove(&batch)
         {
             self.reply(connection, |replies| replies.batch(ticket, results));
-        }
-    }
-
-    pub(crate) fn answer_admin<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        origin: Origin,
-        reply: Result<Vec<u8>, AdminError>,
-    ) {
-        match (reply, origin) {
-            (Ok(json), Origin::Connection(connection, ticket)) => {
-                self.reply(connection, |replies| replies.json(ticket, json));
-            }
-            (Ok(json), origin) => {
-                self.answer(cx, origin, &Answer::Raw(Status::OK, Value::Whole(&json)))
-            }
-            (Err(error), origin) => {
-                let message = error.to_string();
-                let failure = Failure::new(error.status(), &message);
-                self.answer(cx, origin, &Answer::Failure(failure));
-            }
         }
     }
 }

@@ -40,7 +40,7 @@ use crate::commands::change::{MetadataChange, SchemaChange};
 use crate::commands::clock::ClockReply;
 use crate::commands::error::AdminError;
 use crate::commands::loss::check_removal;
-use crate::commands::recovery::RecoveryError;
+use crate::commands::recovery::{Method, RecoveryError, RecoveryPlan};
 use crate::commands::{
     AdminRequest, Command, Copies, Imbalance, MemberInfo, ParseError, Replica, RingQuery,
     RingReply, RingReport, StatusReply, UserChange, finalize,
@@ -48,7 +48,7 @@ use crate::commands::{
 use crate::context::Context;
 use crate::context::admin::AdminJob;
 use crate::context::answer::{Answer, Origin, Responder};
-use crate::context::done::Done;
+use crate::context::done::{Done, Service, ServiceResult};
 use crate::context::peers::PeerEvent;
 use crate::health::{Outage, is_replaced};
 use crate::metadata::member_commands::MemberArgs;
@@ -383,25 +383,8 @@ impl Commands<'_> {
                     }),
                 _ => Err(AdminError::StatusNotCollected),
             };
-            Done::Agreed { origin, deadline, level }
+            CommandStep::Agreed { origin, deadline, level }.done()
         });
-    }
-
-    /// All nodes have reported their levels.
-    pub(crate) fn raise_level<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        origin: Origin,
-        deadline: Instant,
-        level: Result<u16, AdminError>,
-    ) {
-        match level {
-            Ok(level) => {
-                let change = MetadataChange::Base(SchemaChange::Raise(level));
-                self.registers.change(cx, origin, deadline, change);
-            }
-            Err(error) => reply(cx, origin, Err(error)),
-        }
     }
 
     /// What this node knows of every node without a request.
@@ -494,4 +477,42 @@ fn execute_locally<D: Disk, R: Runtime>(
 
 pub(super) fn to_json(value: &impl Serialize) -> Reply {
     serde_json::to_vec(value).map_err(AdminError::from)
+}
+
+/// The result of a task after which a command continues.
+pub(crate) enum CommandStep {
+    /// The highest level that all members support, or which member prevents an upgrade.
+    Agreed { origin: Origin, deadline: Instant, level: Result<u16, AdminError> },
+    /// A change that was checked against the status of all members, or why it is refused.
+    Checked { origin: Origin, deadline: Instant, change: Result<Box<MetadataChange>, AdminError> },
+    /// A recovery that was checked against the status of all members, and confirmed.
+    Recovery { origin: Origin, deadline: Instant, plan: Box<RecoveryPlan>, method: Method },
+}
+
+impl ServiceResult for CommandStep {
+    const SERVICE: Service = Service::Operator;
+}
+
+impl CommandStep {
+    pub(crate) fn finish<D: Disk, R: Runtime>(
+        self,
+        cx: &mut Context<D, R>,
+        mut commands: Commands<'_>,
+        clients: &mut impl Responder,
+    ) {
+        match self {
+            Self::Agreed { origin, deadline, level: Ok(level) } => {
+                let change = MetadataChange::Base(SchemaChange::Raise(level));
+                commands.registers.change(cx, origin, deadline, change);
+            }
+            Self::Agreed { origin, level: Err(error), .. } => reply(cx, origin, Err(error)),
+            Self::Checked { origin, deadline, change } => match change {
+                Ok(change) => commands.propose(cx, origin, deadline, *change),
+                Err(refusal) => clients.answer_admin(cx, origin, Err(refusal)),
+            },
+            Self::Recovery { origin, deadline, plan, method } => {
+                recovery::apply(cx, commands.forwards, origin, deadline, *plan, method);
+            }
+        }
+    }
 }

@@ -17,3 +17,62 @@ pub(crate) mod live_nodes;
 pub(crate) mod rebalance;
 pub(crate) mod settings;
 pub(crate) mod truncation;
+
+use std::collections::BTreeMap;
+
+use annulus_cluster::anti_entropy::PeerShard;
+use annulus_engine::disk::Disk;
+use annulus_engine::runtime::Runtime;
+
+use crate::commands::error::AdminError;
+use crate::context::Context;
+use crate::context::admin::AcceptorError;
+use crate::context::done::{Service, ServiceResult};
+use crate::metadata::member_commands::LocationReport;
+use crate::replication::forward::Forwards;
+use crate::replication::membership::consensus::{Changed, Registers};
+use crate::replication::membership::rebalance::moves::Moves;
+use crate::replication::membership::truncation::{SwitchReply, note_switch_reply};
+
+/// The result of a task of these services.
+pub(crate) enum MembershipResult {
+    /// The locations of all members, by ID; `None` if some did not reply.
+    Places(Option<BTreeMap<u32, LocationReport>>),
+    /// The register of namespaces has completed a change.
+    Changed(Changed),
+    /// A node has replied to a schema that truncates namespaces, or has failed to.
+    Switched(SwitchReply),
+    /// This node's vote on a register for another node, or why there is none.
+    Voted { from: PeerShard, vote: Result<Vec<u8>, AcceptorError> },
+    /// Whether this node has acceptor state for the register of namespaces.
+    Recalled(Result<bool, AcceptorError>),
+    /// Another node's newer schema was adopted, or could not be.
+    Adopted(Result<(), AdminError>),
+}
+
+impl ServiceResult for MembershipResult {
+    const SERVICE: Service = Service::Membership;
+}
+
+impl MembershipResult {
+    pub(crate) fn finish<D: Disk, R: Runtime>(
+        self,
+        cx: &mut Context<D, R>,
+        registers: &mut Registers,
+        moves: &mut Moves,
+        forwards: &mut Forwards,
+    ) {
+        match self {
+            Self::Places(known) => moves.places_known(cx, registers, known),
+            Self::Changed(change) => registers.changed(cx, forwards, change),
+            Self::Switched(reply) => note_switch_reply(cx, reply),
+            Self::Voted { from, vote } => registers.voted(cx, from, vote),
+            Self::Recalled(has_word) => registers.recalled(cx, has_word),
+            Self::Adopted(Ok(())) => {}
+            Self::Adopted(Err(error)) => {
+                let what = error.to_string();
+                tracing::warn!(what, "cannot apply the schema from another node");
+            }
+        }
+    }
+}

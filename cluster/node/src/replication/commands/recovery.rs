@@ -27,9 +27,9 @@ use crate::commands::loss::check_removal;
 use crate::commands::recovery::{Method, Recover, RecoveryError, RecoveryPlan};
 use crate::context::Context;
 use crate::context::answer::Origin;
-use crate::context::done::Done;
+use crate::context::done::{Done, ServiceResult};
 use crate::metadata::member_commands::{ACCEPT_LOSS, Join};
-use crate::replication::commands::to_json;
+use crate::replication::commands::{CommandStep, to_json};
 use crate::replication::forward::Forwards;
 
 /// The reply to a `status` command that has begun.
@@ -75,7 +75,7 @@ pub(super) fn rejoin<D: Disk, R: Runtime>(
             );
             Ok(Box::new(MetadataChange::Rejoin(lost, join)))
         });
-        Done::Checked { origin, deadline, change }
+        CommandStep::Checked { origin, deadline, change }.done()
     });
 }
 
@@ -95,7 +95,7 @@ pub(crate) fn recover<D: Disk, R: Runtime>(
             .and_then(|status| Ok(request.check(&schema, &topology, &status, &linked)?));
         match checked {
             Ok((plan, method)) if request.confirmed && !plan.is_applied => {
-                Done::Recovery { origin, deadline, plan: Box::new(plan), method }
+                CommandStep::Recovery { origin, deadline, plan: Box::new(plan), method }.done()
             }
             checked => Done::Admin { origin, reply: checked.and_then(|(plan, _)| to_json(&plan)) },
         }
@@ -138,7 +138,7 @@ pub(crate) fn apply<D: Disk, R: Runtime>(
         }
         if method == Method::Register {
             let change = Ok(Box::new(MetadataChange::Recover(plan)));
-            return Done::Checked { origin, deadline, change };
+            return CommandStep::Checked { origin, deadline, change }.done();
         }
         let reply = async {
             services.adopt_schema(&plan.force(cluster, &schema)?.encode()).await?;

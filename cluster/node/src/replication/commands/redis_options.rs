@@ -15,9 +15,10 @@ use crate::commands::redis::{REDIS_OPTIONS, RedisOptions, database_mode};
 use crate::commands::{Command, Named, NsChange};
 use crate::context::Context;
 use crate::context::answer::Origin;
-use crate::context::done::Done;
+use crate::context::done::ServiceResult;
 use crate::health::abilities::PRESENT;
 use crate::metadata::namespaces::Settings;
+use crate::replication::commands::CommandStep;
 use crate::replication::forward::{Forwards, PendingReply};
 use crate::timeouts::OPTIONS_NANOS;
 
@@ -84,6 +85,6 @@ pub(super) fn create_database<D: Disk, R: Runtime>(
         let settings = Settings { mode: Some(mode), ..Settings::default() };
         let create = SchemaChange::Namespaces(Command::NsCreate(NsChange { name, settings }));
         let change = Ok(Box::new(MetadataChange::Base(create.at(wall))));
-        Done::Checked { origin, deadline, change }
+        CommandStep::Checked { origin, deadline, change }.done()
     });
 }

@@ -37,7 +37,7 @@ use crate::commands::change::{MetadataChange, SchemaChange};
 use crate::commands::error::AdminError;
 use crate::context::admin::{AcceptorError, NodeServices};
 use crate::context::answer::Origin;
-use crate::context::done::{ChangeWaiter, Changed, Done};
+use crate::context::done::{Done, ServiceResult};
 use crate::context::links::Lane;
 use crate::context::mesh::ShardMap;
 use crate::context::{Context, TASKS_MAX};
@@ -46,6 +46,7 @@ use crate::metadata::namespaces::Schema;
 use crate::metadata::secret::ClusterSecret;
 use crate::replication::ReplicationOptions;
 use crate::replication::forward::Forwards;
+use crate::replication::membership::MembershipResult;
 use crate::replication::membership::truncation::quorum::{check_confirmed, truncated_names};
 use crate::timeouts::{RECALL_NANOS, SPREAD_NANOS, STEP_DEADLINE_NANOS};
 
@@ -321,7 +322,9 @@ impl Registers {
         recalling.next_at = now.after_nanos(RECALL_NANOS);
         if recalling.groups.is_none() {
             let has_word = cx.services.recall(None);
-            return cx.spawn(async move { Done::Recalled(has_word.await.map_err(AcceptorError)) });
+            return cx.spawn(async move {
+                MembershipResult::Recalled(has_word.await.map_err(AcceptorError)).done()
+            });
         }
         // A newer schema received since then names the present metadata replicas; earlier ones may be gone.
         let schema = cx.services.schema();
@@ -330,7 +333,9 @@ impl Registers {
             && !recalling.follow(schema_of(&word.state).as_ref().and_then(Schema::map))
         {
             let has_word = cx.services.recall(Some(word));
-            return cx.spawn(async move { Done::Recalled(has_word.await.map_err(AcceptorError)) });
+            return cx.spawn(async move {
+                MembershipResult::Recalled(has_word.await.map_err(AcceptorError)).done()
+            });
         }
         let groups = recalling.groups.as_ref().expect("checked above, and never unset");
         let (ballot, recipients) = recalling.recall.prepare(wall, groups.clone());
@@ -386,7 +391,9 @@ impl Registers {
         // A proposer without a reply repeats its request.
         if cx.tasks.len() < TASKS_MAX {
             let job = cx.services.vote(cx.wall, request);
-            cx.spawn(async move { Done::Voted { from, vote: job.await.map_err(AcceptorError) } });
+            cx.spawn(async move {
+                MembershipResult::Voted { from, vote: job.await.map_err(AcceptorError) }.done()
+            });
         }
     }
 
@@ -473,7 +480,7 @@ impl Registers {
                 (Err(cause), Ok(_)) => Err(AdminError::ChangeNotStored(Box::new(cause.into()))),
                 (_, reply) => reply,
             };
-            Done::Changed(Changed { waiting, reply })
+            MembershipResult::Changed(Changed { waiting, reply }).done()
         });
     }
 
@@ -521,4 +528,20 @@ impl Registers {
             });
         }
     }
+}
+
+/// A change that the register has completed and, if it was made, this node has adopted.
+#[derive(Debug)]
+pub(crate) struct Changed {
+    pub(crate) waiting: ChangeWaiter,
+    pub(crate) reply: Result<Vec<u8>, AdminError>,
+}
+
+/// The client that waits for a change, by task id, and until when.
+#[derive(Debug)]
+pub(crate) struct ChangeWaiter {
+    pub(crate) task: u64,
+    pub(crate) until: Instant,
+    /// The names of the namespaces that the change truncates.
+    pub(crate) truncated: Option<String>,
 }

@@ -16,14 +16,13 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 
-use crate::commands::change::MetadataChange;
-use crate::commands::change::SchemaChange;
+use crate::commands::change::{MetadataChange, SchemaChange};
 use crate::commands::error::AdminError;
 use crate::context::Context;
-use crate::context::done::Done;
+use crate::context::done::ServiceResult;
 use crate::metadata::member_commands::Readdress;
-use crate::metadata::namespaces::FILE_NAME;
-use crate::metadata::namespaces::Schema;
+use crate::metadata::namespaces::{FILE_NAME, Schema};
+use crate::replication::membership::MembershipResult;
 use crate::replication::membership::consensus::Registers;
 use crate::replication::membership::gossip::Gossip;
 use crate::replication::membership::rebalance::moves::PLANNER_SHARD;
@@ -134,7 +133,9 @@ impl Settings {
         }
         if generation > cx.schema.generation() && !bytes.is_empty() {
             let job = cx.services.adopt_schema(bytes);
-            cx.spawn(async move { Done::Adopted(job.await.map(drop).map_err(AdminError::from)) });
+            cx.spawn(async move {
+                MembershipResult::Adopted(job.await.map(drop).map_err(AdminError::from)).done()
+            });
         }
     }
 }

@@ -30,13 +30,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::context::Context;
-use crate::context::done::{Done, SwitchReply};
+use crate::context::done::ServiceResult;
 use crate::context::truncation::Switch;
 use crate::context::wait_queue::{QueuedRequest, WaitReason};
 use crate::health::abilities::PRESENT;
 use crate::metadata::member_commands::ADOPT;
 use crate::metadata::namespaces::{FILE_NAME, Namespace, Schema};
 use crate::replication::forward::Forwards;
+use crate::replication::membership::MembershipResult;
 use crate::timeouts::{
     RETIRE_MARGIN_NANOS, RETIRE_NANOS, SPREAD_NANOS, SWITCH_FAR_NANOS, SWITCH_NANOS,
 };
@@ -126,7 +127,7 @@ fn begin_switches<D: Disk, R: Runtime>(
     for (node, reply) in replies {
         cx.spawn(async move {
             let is_confirmed = matches!(reply.await, Ok((Status::OK, _)));
-            Done::Switched(SwitchReply { generation, node, is_confirmed })
+            MembershipResult::Switched(SwitchReply { generation, node, is_confirmed }).done()
         });
     }
 }
@@ -205,4 +206,12 @@ pub(crate) fn retired_at<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Instant {
     let unfinished = cx.now.after_nanos(SWITCH_FAR_NANOS + RETIRE_NANOS);
     let ends = cx.network.truncations.switches.iter().map(|it| it.until.unwrap_or(unfinished));
     ends.max().map_or(cx.now, |end| end.after_nanos(RETIRE_MARGIN_NANOS))
+}
+
+/// A node's reply to the schema of this generation, or the end of the wait for it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SwitchReply {
+    pub(crate) generation: u64,
+    pub(crate) node: NodeId,
+    pub(crate) is_confirmed: bool,
 }

@@ -30,7 +30,7 @@ mod present;
 pub(crate) mod query;
 mod settle;
 mod tokens;
-pub(crate) mod votes;
+mod votes;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -59,8 +59,8 @@ use self::settle::Progress;
 use self::tokens::{TokenPoll, TokenPolls};
 use crate::commands::error::AdminError;
 use crate::context::answer::{Answer, Origin, Responder};
-use crate::context::done::Done;
-use crate::context::feed::{ChangesPage, Poll, PollStep};
+use crate::context::done::{Service, ServiceResult};
+use crate::context::feed::{CastVotes, ChangesPage, Poll, PollStep};
 use crate::context::memory::reserve;
 use crate::context::mesh::overloaded;
 use crate::context::reply::client_message;
@@ -427,7 +427,7 @@ fn serve<D: Disk, R: Runtime>(
     let memory = reserve(cx, Purpose::Pages, 2 * poll.request.bytes_max as usize, poll.deadline);
     cx.spawn(async move {
         let page = reader.read(&poll.request, head, exceptions, memory.await).await.map(Box::new);
-        Done::Changes(Box::new((poll, PollStep::PageRead { page, incarnations })))
+        FeedResult::Step(poll, PollStep::PageRead { page, incarnations }).done()
     });
 }
 
@@ -570,7 +570,7 @@ fn wait<D: Disk, R: Runtime>(feeds: &mut Feeds, cx: &Context<D, R>, poll: Poll) 
 }
 
 /// Continues a request after its task has ended.
-pub(crate) fn continue_poll<D: Disk, R: Runtime>(
+fn continue_poll<D: Disk, R: Runtime>(
     replication: &mut Replication,
     cx: &mut Context<D, R>,
     clients: &mut impl Responder,
@@ -698,4 +698,30 @@ fn sweep<D: Disk, R: Runtime>(replication: &mut Replication, cx: &Context<D, R>)
         feeds.coverages.of(cx, &replica.tracking, group, WATERMARK_NANOS, feeds.disabled_rule);
     }
     bounds::save(replication, cx);
+}
+
+/// The result of a task of a feed.
+pub(crate) enum FeedResult {
+    /// A step of a request has ended.
+    Step(Poll, PollStep),
+    /// The records of another replica's feed were compared with this replica's.
+    VotesCast(CastVotes),
+}
+
+impl ServiceResult for FeedResult {
+    const SERVICE: Service = Service::Feed;
+}
+
+impl FeedResult {
+    pub(crate) fn finish<D: Disk, R: Runtime>(
+        self,
+        cx: &mut Context<D, R>,
+        replication: &mut Replication,
+        clients: &mut impl Responder,
+    ) {
+        match self {
+            Self::Step(poll, step) => continue_poll(replication, cx, clients, poll, step),
+            Self::VotesCast(votes) => votes::reply(cx, clients, votes),
+        }
+    }
 }

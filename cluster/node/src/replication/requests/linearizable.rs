@@ -59,20 +59,21 @@ use annulus_cluster::linearizable::expiry::Horizon;
 use annulus_cluster::linearizable::{Contents, Ended, Goal, Promises, Recent, Version};
 use annulus_cluster::message::{KeyResult, Want, WriteResult};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, Value};
+use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::OnceId;
 use annulus_net::wire::status::Status;
 
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Origin, Responder, Sender};
-use crate::context::done::Done;
+use crate::context::done::{Done, PaxosIo};
 use crate::context::late::{LateRecords, RepairQueue};
 use crate::context::writes::Waiting;
 use crate::context::{Context, trace};
+use crate::metrics::Stage;
 use crate::replication::forward::Forwards;
 use crate::replication::ids::WriteId;
-use crate::replication::replica::voting;
+use crate::replication::replica::{Replica, voting};
 use crate::replication::requests::linearizable::batches::ReadBatches;
 use crate::replication::requests::linearizable::held::HeldAccepts;
 use crate::replication::requests::linearizable::one_disk::OwnRead;
@@ -459,7 +460,7 @@ impl Keys {
         cx.spawn(async move {
             let is_synced = shard.wait_durable(lsn).await.is_ok();
             debug_assert!(!is_synced || shard.durable() >= lsn, "a vote counts when it is durable");
-            Done::ProposalSynced { id, ballot, is_synced }
+            Done::Paxos(PaxosIo::ProposalSynced { id, ballot, is_synced })
         });
     }
 
@@ -531,5 +532,38 @@ impl Keys {
         self.single = SingleNode::new(floor);
         cx.expiry_horizon = Horizon::default();
         self.recent.clear();
+    }
+}
+
+impl PaxosIo {
+    /// Attributes the wait to its request, and continues the operation.
+    #[inline]
+    pub(crate) fn finish<D: Disk, R: Runtime>(
+        self,
+        cx: &mut Context<D, R>,
+        keys: &mut Keys,
+        replica: &Replica,
+    ) {
+        match self {
+            Self::KeyRead(query, found) => {
+                if query.from.is_none() {
+                    cx.timings.waited(keys.origin_of(query.id), Stage::Disk);
+                }
+                let found = found.as_ref().map(|it| it.as_ref().map(Record::as_ref));
+                keys.read_done(cx, replica, query, found);
+            }
+            Self::KeyBalloted { id, version, is_drawn } => {
+                cx.timings.waited(keys.origin_of(id), Stage::LogSync);
+                keys.balloted(id, version, is_drawn);
+            }
+            Self::ProposalSynced { id, ballot, is_synced } => {
+                cx.timings.waited(keys.origin_of(id), Stage::LogSync);
+                keys.stored_here(cx, id, ballot, is_synced);
+            }
+            Self::AcceptSynced { from, id, synced } => match synced {
+                Ok(()) => cx.network.answer_write(from, id, WriteResult::Durable),
+                Err(error) => cx.refuse_write(from, id, &error),
+            },
+        }
     }
 }

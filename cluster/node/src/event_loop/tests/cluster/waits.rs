@@ -9,10 +9,11 @@ use super::gate::{encode, message_of, restart_first_node, running, scan_of};
 use super::*;
 use crate::context::TASKS_MAX;
 use crate::context::answer::RedisOperationId;
-use crate::context::done::Done;
+use crate::context::done::ServiceResult;
 use crate::context::reply::Target;
 use crate::context::wait_queue::WaitReason;
 use crate::metadata::namespaces::Quota;
+use crate::replication::membership::MembershipResult;
 
 const PLAIN: OperationFlags = OperationFlags(0);
 const DEFAULT: NamespaceId = NamespaceId(0);
@@ -40,7 +41,7 @@ fn occupy_tasks(cluster: &Cluster) {
         let pause = cx.pause_for(200 * MS);
         cx.spawn(async {
             pause.await;
-            Done::Adopted(Ok(()))
+            MembershipResult::Adopted(Ok(())).done()
         });
     }
 }

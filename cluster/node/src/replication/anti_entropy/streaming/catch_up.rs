@@ -32,14 +32,15 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Ingest, MergedIn, ScanRequest};
 
 use crate::context::answer::PeerRequest;
-use crate::context::done::{Done, MergedPage};
+use crate::context::done::ServiceResult;
 use crate::context::links::Lane;
 use crate::context::{Context, TASKS_MAX, TaskOwner};
 use crate::metadata::namespaces::Mode;
 use crate::metadata::upgrade::Feature;
+use crate::replication::anti_entropy::streaming::StreamingResult;
 use crate::replication::anti_entropy::streaming::page::ReceivedPage;
 use crate::replication::anti_entropy::streaming::session::{
-    END_OF_TOKEN, LatePageAction, Session, first_token_after, page_message,
+    END_OF_TOKEN, LatePageAction, Next, Session, first_token_after, page_message,
 };
 use crate::replication::anti_entropy::streaming::throttle::Throttle;
 use crate::replication::replica::basis::has_merged;
@@ -176,7 +177,7 @@ impl CatchUp {
             fetch.has_ingested = ingest.is_some();
         }
         cx.spawn_as(TaskOwner::Peer, "catch-up", async move {
-            Done::SyncMerged { id, merged: merge_page(page, ingest).await }
+            StreamingResult::SyncMerged { id, merged: merge_page(page, ingest).await }.done()
         });
     }
 
@@ -221,7 +222,8 @@ impl CatchUp {
             tracking.note_received(partition);
             return cx.spawn_as(TaskOwner::Peer, "catch-up", async move {
                 let rest = MergedPage { merged: 0, is_spoiled: false, ingest: None, next: None };
-                Done::SyncMerged { id, merged: ingest.commit().await.map(|()| rest) }
+                StreamingResult::SyncMerged { id, merged: ingest.commit().await.map(|()| rest) }
+                    .done()
             });
         }
         if fetch.session.merged(page.merged, page.next) {
@@ -384,17 +386,23 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
                 Ok(place) => next = place,
                 Err(error) if schema.has(Feature::SyncFailures) => {
                     tracing::warn!(%error, "cannot read a page for another replica");
-                    return Done::SyncServed { to: from, page: Ok(sync_failed::encode(id, None)) };
+                    return StreamingResult::SyncServed {
+                        to: from,
+                        page: Ok(sync_failed::encode(id, None)),
+                    }
+                    .done();
                 }
                 // The receiver times out instead.
-                Err(error) => return Done::SyncServed { to: from, page: Err(error) },
+                Err(error) => {
+                    return StreamingResult::SyncServed { to: from, page: Err(error) }.done();
+                }
             }
         }
         let next = next.as_ref();
         let next = next.map(|(token, key)| (*token, last_namespace, key.as_slice()));
         let next = next.or(last_intact.map(|token| (token, END_OF_TOKEN.0, END_OF_TOKEN.1)));
         let bytes = page_message(id, partition, &page, next, &own_seen, incarnation);
-        Done::SyncServed { to: from, page: Ok(bytes) }
+        StreamingResult::SyncServed { to: from, page: Ok(bytes) }.done()
     });
 }
 
@@ -444,4 +452,17 @@ async fn merge_page<D: Disk, R: Runtime>(
         None => {}
     }
     Ok(MergedPage { merged, is_spoiled, ingest, next: page.next })
+}
+
+/// The result of merging a page.
+#[derive(Debug)]
+pub(crate) struct MergedPage {
+    /// Number of records that were new here.
+    pub(crate) merged: u64,
+    /// A key must be repaired first.
+    pub(crate) is_spoiled: bool,
+    /// Holds the session's records that go straight to tables, until they are committed.
+    pub(crate) ingest: Option<annulus_engine::shard::Ingest>,
+    /// Where the next page begins.
+    pub(crate) next: Next,
 }

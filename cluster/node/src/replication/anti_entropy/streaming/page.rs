@@ -16,9 +16,9 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{MergedIn, Shard};
 
 use crate::context::Context;
-use crate::context::done::Next;
 use crate::context::late::LateRecords;
 use crate::metadata::namespaces::{Mode, Schema};
+use crate::replication::anti_entropy::streaming::session::Next;
 use crate::timeouts::BUSY_PAUSE_NANOS;
 
 /// Records merged between two yields, about 50 us: requests do not wait for a whole page.

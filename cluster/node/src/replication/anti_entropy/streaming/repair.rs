@@ -29,10 +29,11 @@ use annulus_engine::model::{Instant, NamespaceId, PartitionId, Timestamp, Token,
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{ScanRequest, Shard, Touch};
 
-use crate::context::done::Done;
+use crate::context::done::ServiceResult;
 use crate::context::links::Lane;
 use crate::context::{Context, TASKS_MAX, TaskOwner};
 use crate::metadata::namespaces::Schema;
+use crate::replication::anti_entropy::streaming::StreamingResult;
 use crate::replication::anti_entropy::streaming::page::ReceivedPage;
 use crate::replication::anti_entropy::streaming::repair::merge::{MergeAgain, Votes};
 use crate::replication::anti_entropy::streaming::session::page_message;
@@ -417,7 +418,7 @@ impl Repair {
                     true
                 })
                 .await;
-            Done::RepairRead { repairer, id, read: scanned.map(|_| bytes) }
+            StreamingResult::RepairRead { repairer, id, read: scanned.map(|_| bytes) }.done()
         });
     }
 
@@ -538,14 +539,14 @@ impl Repair {
                     })
                     .await;
                 if let Err(error) = scanned {
-                    return Done::SyncServed { to, page: Err(error) };
+                    return StreamingResult::SyncServed { to, page: Err(error) }.done();
                 }
                 if page.size() >= PAGE_BYTES_MAX {
                     break;
                 }
             }
             let bytes = page_message(id.encode(), partition, &page, None, &seen, incarnation);
-            Done::SyncServed { to, page: Ok(bytes) }
+            StreamingResult::SyncServed { to, page: Ok(bytes) }.done()
         });
     }
 
@@ -579,7 +580,8 @@ impl Repair {
             votes: Rc::clone(&self.votes),
         };
         cx.spawn_as(TaskOwner::Peer, "repair", async move {
-            Done::RepairMerged { from, id: id.encode(), merged: merge.apply().await }
+            StreamingResult::RepairMerged { from, id: id.encode(), merged: merge.apply().await }
+                .done()
         });
     }
 

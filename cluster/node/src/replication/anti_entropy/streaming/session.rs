@@ -11,7 +11,6 @@ use annulus_engine::model::{Instant, NamespaceId, PartitionId, Token};
 use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
-use crate::context::done::Next;
 use crate::context::links::Lane;
 
 /// How often a page is requested: messages of this lane can be lost, and a new session reads the whole
@@ -154,3 +153,6 @@ pub(super) fn page_message(
         .encode(&mut bytes);
     bytes
 }
+
+/// Where the next page begins, as the helper reports it.
+pub(crate) type Next = Option<(Token, NamespaceId, Vec<u8>)>;

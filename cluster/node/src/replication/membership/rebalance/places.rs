@@ -24,11 +24,12 @@ use annulus_net::wire::status::Status;
 
 use crate::commands::change::{Bootstrap, MetadataChange, SchemaChange};
 use crate::context::Context;
-use crate::context::done::Done;
+use crate::context::done::ServiceResult;
 use crate::metadata::member_commands::{
     ConfiguredLocation, GET_LOCATION, LocationReport, MemberLocations,
 };
 use crate::replication::forward::Forwards;
+use crate::replication::membership::MembershipResult;
 use crate::replication::membership::consensus::Registers;
 use crate::replication::membership::gossip::Gossip;
 use crate::replication::membership::rebalance::moves::{Moves, PLANNER_SHARD, shard_counts};
@@ -96,15 +97,15 @@ impl Moves {
         let mut places = BTreeMap::from([(own.0, location_report(cx))]);
         cx.spawn(async move {
             for (node, pending) in requests {
-                let Some(pending) = pending else { return Done::Places(None) };
+                let Some(pending) = pending else { return MembershipResult::Places(None).done() };
                 let place = match pending.await {
                     Ok((Status::OK, json)) => serde_json::from_slice::<LocationReport>(&json).ok(),
                     _ => None,
                 };
-                let Some(place) = place else { return Done::Places(None) };
+                let Some(place) = place else { return MembershipResult::Places(None).done() };
                 places.insert(node.0, place);
             }
-            Done::Places(Some(places))
+            MembershipResult::Places(Some(places)).done()
         });
     }
 

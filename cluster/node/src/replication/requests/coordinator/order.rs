@@ -24,8 +24,7 @@ use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
 
 use crate::context::answer::{Answer, Origin, Responder};
-use crate::context::done::Done;
-use crate::context::earlier_writes::OrderedDelete;
+use crate::context::done::{Service, ServiceResult};
 use crate::context::reply::{Target, sign};
 use crate::context::timing::Label;
 use crate::context::wait_queue::Blocked;
@@ -165,7 +164,25 @@ impl Replication {
         let at_once = answer.map(|(_, status, body)| (status, body.value().to_vec()));
         cx.spawn(async move {
             let reply = receiver.await.ok().or(at_once);
-            Done::Deleted(Box::new(OrderedDelete { reply, ..delete }))
+            OrderedDelete { reply, ..delete }.done()
         });
     }
+}
+
+/// A delete of all siblings whose coordinator may lack earlier puts.
+#[derive(Debug)]
+pub(crate) struct OrderedDelete {
+    origin: Origin,
+    deadline: Instant,
+    /// The encoded request.
+    body: Vec<u8>,
+    puts: VersionVector,
+    /// The reply to the client's own delete, once that has succeeded.
+    written: Option<Vec<u8>>,
+    /// The reply that has just arrived.
+    reply: Option<(Status, Vec<u8>)>,
+}
+
+impl ServiceResult for OrderedDelete {
+    const SERVICE: Service = Service::OrderedDelete;
 }

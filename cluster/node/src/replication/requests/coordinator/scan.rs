@@ -26,10 +26,10 @@ use self::listing::Unseen;
 use self::local::PageFormat;
 use self::replicas::PageReplicas;
 use crate::context::answer::{Origin, Sender};
-use crate::context::done::Done;
+use crate::context::done::ServiceResult;
 use crate::context::memory::{reserve, try_reserve};
 use crate::context::mesh::overloaded;
-use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum};
+use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum, ScanResult};
 use crate::context::reply::deadline_overload;
 use crate::context::serving::RequestKind;
 use crate::context::timing::Label;
@@ -56,7 +56,7 @@ pub(crate) fn route_scan<D: Disk, R: Runtime>(
         let local = Ok(LocalPage::new(page_of(cx, scan)));
         let step =
             PageStep::LocalRead { local, quorum: Quorum::local(scan.range.last), began: cx.now };
-        let done = Done::Scan(Box::new((PageRequest::new(origin, deadline, scan), step)));
+        let done = ScanResult(PageRequest::new(origin, deadline, scan), step).done();
         return cx.spawn(std::future::ready(done));
     };
     // A start key applies only to the token that it was given for.
@@ -171,7 +171,7 @@ fn read_local_page<D: Disk, R: Runtime>(
             request.waiting_since = Some(began);
             return cx.spawn_as(TaskOwner::Client, "scan", async move {
                 let _wait = wait;
-                Done::Scan(Box::new((request, PageStep::Reserved(memory.await))))
+                ScanResult(request, PageStep::Reserved(memory.await)).done()
             });
         };
         request.memory = memory;
@@ -207,7 +207,7 @@ fn read_local_page<D: Disk, R: Runtime>(
             Err(error) => (Err(error), request.range.first),
         };
         let quorum = replicas.into_quorum(last);
-        Done::Scan(Box::new((request, PageStep::LocalRead { local, quorum, began })))
+        ScanResult(request, PageStep::LocalRead { local, quorum, began }).done()
     });
 }
 

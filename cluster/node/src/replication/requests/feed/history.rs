@@ -17,10 +17,11 @@ use futures_util::StreamExt as _;
 use super::cursor::START_AGAIN;
 use super::{present, refusal};
 use crate::commands::error::AdminError;
-use crate::context::done::Done;
+use crate::context::done::ServiceResult;
 use crate::context::feed::{Poll, PollStep};
 use crate::context::{Context, TaskOwner};
 use crate::replication::Replication;
+use crate::replication::requests::feed::FeedResult;
 
 /// What a member knows about the time of a cursor. The number is sent in the field `slowest_node` of the reply to
 /// `OWN_CLOCK`, in which earlier releases send 0.
@@ -86,7 +87,7 @@ pub(super) fn query_members<D: Disk, R: Runtime>(
                 None => break Ok(()),
             }
         };
-        Done::Changes(Box::new((poll, PollStep::HistoryChecked(checked))))
+        FeedResult::Step(poll, PollStep::HistoryChecked(checked)).done()
     });
 }
 

@@ -22,10 +22,11 @@ use super::{missing, refusal, refuse};
 use crate::commands::error::AdminError;
 use crate::context::Context;
 use crate::context::answer::Origin;
-use crate::context::done::Done;
+use crate::context::done::{Done, ServiceResult};
 use crate::context::feed::{Poll, PollStep, empty_page};
 use crate::replication::Replication;
 use crate::replication::forward::{ForwardRequest, PendingReply, Route};
+use crate::replication::requests::feed::FeedResult;
 
 /// A shard has reserved timestamps up to this far beyond its wall clock, in microseconds, unless the clock has gone back.
 const RESERVED_US_MAX: u64 = 250_000;
@@ -65,7 +66,7 @@ pub(super) fn request_clocks<D: Disk, R: Runtime>(
                 break Err(unreachable(node));
             }
         };
-        Done::Changes(Box::new((poll, PollStep::ClocksRead(present))))
+        FeedResult::Step(poll, PollStep::ClocksRead(present)).done()
     });
 }
 

@@ -29,13 +29,14 @@ use super::FeedRule;
 use super::query::{FeedQuery, RecordId, VOTES_MAX, Vote};
 use crate::context::Context;
 use crate::context::candidates::{Audience, Candidate, CandidateState, Candidates, Inquiry};
-use crate::context::done::Done;
+use crate::context::done::ServiceResult;
 use crate::context::feed::{ChangesPage, Poll, PollStep};
 use crate::context::pending::TaggedReply;
 use crate::metrics::Stage;
 use crate::replication::Replication;
 use crate::replication::forward::Route;
 use crate::replication::replica::voting;
+use crate::replication::requests::feed::FeedResult;
 use crate::replication::requests::linearizable::chosen::ChosenQuery;
 use crate::timeouts::{HEDGE_NANOS_MAX, PAGE_WAIT_NANOS, VOTE_NANOS};
 
@@ -104,7 +105,7 @@ pub(super) fn wait<D: Disk, R: Runtime>(
             if replies.is_empty() { timer.as_mut().poll(task) } else { TaskPoll::Ready(()) }
         })
         .await;
-        Done::Changes(Box::new((poll, PollStep::PageRead { page: Ok(page), incarnations })))
+        FeedResult::Step(poll, PollStep::PageRead { page: Ok(page), incarnations }).done()
     });
 }
 

@@ -13,11 +13,12 @@ use annulus_net::wire::status::Status;
 
 use super::query::{RecordId, Vote};
 use crate::context::answer::{Answer, Origin, Responder};
-use crate::context::done::Done;
+use crate::context::done::ServiceResult;
 use crate::context::feed::CastVotes;
 use crate::context::mesh::overloaded;
 use crate::context::{Context, TASKS_MAX, TaskOwner};
 use crate::replication::replica::voting;
+use crate::replication::requests::feed::FeedResult;
 
 /// Begins to read the keys. Those that cannot be read by the deadline get no vote.
 pub(super) fn begin<D: Disk, R: Runtime>(
@@ -50,7 +51,7 @@ pub(super) fn begin<D: Disk, R: Runtime>(
         if shard.wait_durable(shard.visible()).await.is_err() {
             votes.clear();
         }
-        Done::VotesCast(Box::new(CastVotes { origin, generation, votes }))
+        FeedResult::VotesCast(CastVotes { origin, generation, votes }).done()
     });
 }
 

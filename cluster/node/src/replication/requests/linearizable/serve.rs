@@ -28,7 +28,7 @@ use annulus_engine::shard::{Applied, Probe};
 use annulus_net::wire::status::Status;
 
 use crate::context::answer::{Origin, PeerRequest, Sender};
-use crate::context::done::{Done, KeyQuery, Reader};
+use crate::context::done::{Done, KeyQuery, PaxosIo, Reader};
 use crate::context::links::Lane;
 use crate::context::reply::failure_of;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
@@ -249,7 +249,7 @@ impl Keys {
                 }
                 Ok(found)
             };
-            Done::KeyRead(query, found.await)
+            Done::Paxos(PaxosIo::KeyRead(query, found.await))
         });
         Ok(FollowUp::None)
     }
@@ -523,7 +523,7 @@ fn accept<D: Disk, R: Runtime>(
     if must_sync(cx) {
         let shard = cx.store.clone();
         cx.spawn_for(TaskOwner::Peer, async move {
-            Done::AcceptSynced { from, id, synced: shard.wait_durable(lsn).await }
+            Done::Paxos(PaxosIo::AcceptSynced { from, id, synced: shard.wait_durable(lsn).await })
         });
         return None;
     }

@@ -18,7 +18,7 @@ use annulus_net::wire::fields::OperationFlags;
 
 use crate::context::Context;
 use crate::context::answer::Responder;
-use crate::context::done::Done;
+use crate::context::done::{Done, PaxosIo};
 use crate::context::links::Lane;
 use crate::context::trace::Subject;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
@@ -268,7 +268,7 @@ impl Keys {
                 let (shard, id) = (cx.store.clone(), operation.id);
                 cx.spawn(async move {
                     let is_drawn = shard.wait_durable(lsn).await.is_ok();
-                    Done::KeyBalloted { id, version, is_drawn }
+                    Done::Paxos(PaxosIo::KeyBalloted { id, version, is_drawn })
                 });
             }
             Err(error) => {

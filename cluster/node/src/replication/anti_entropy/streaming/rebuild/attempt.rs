@@ -34,12 +34,13 @@ use annulus_engine::tables::Ranges;
 use super::merge::{Evidence, Merge, Merged, Path, SourcePage, has_amnesia};
 use crate::commands::loss::linearizable_groups;
 use crate::context::answer::PeerRequest;
-use crate::context::done::Done;
+use crate::context::done::ServiceResult;
 use crate::context::{Context, TaskOwner};
 use crate::health::{Fault, is_replaced};
 use crate::metadata::namespaces::losses::{Loss, LossCause};
 use crate::metadata::upgrade::Feature;
 use crate::replication::anti_entropy::losses::Recorded;
+use crate::replication::anti_entropy::streaming::StreamingResult;
 use crate::replication::anti_entropy::streaming::page::check_page;
 use crate::replication::anti_entropy::streaming::session::{
     LatePageAction, Session, StreamPosition,
@@ -215,7 +216,7 @@ impl Attempt {
         self.task = Some((id, Rc::clone(&slot)));
         cx.spawn_as(TaskOwner::Peer, "rebuild", async move {
             slot.replace(Some(task.await));
-            Done::Rebuilt { id }
+            StreamingResult::Rebuilt { id }.done()
         });
     }
 

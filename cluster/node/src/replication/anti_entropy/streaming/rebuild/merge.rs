@@ -26,13 +26,14 @@ use annulus_engine::tables::Ranges;
 use annulus_engine::{Error, Result};
 
 use crate::context::Context;
-use crate::context::done::Next;
 use crate::context::late::LateRecords;
 use crate::metadata::namespaces::losses::LossCause;
 use crate::metadata::namespaces::{Mode, Schema};
 use crate::replication::anti_entropy::losses::Recorded;
 use crate::replication::anti_entropy::streaming::page::{RECORDS_AT_ONCE, retry_while_busy};
-use crate::replication::anti_entropy::streaming::session::{StreamPosition, first_token_after};
+use crate::replication::anti_entropy::streaming::session::{
+    Next, StreamPosition, first_token_after,
+};
 use crate::timeouts::BUSY_PAUSE_NANOS;
 
 pub(super) const DAMAGE_CHANGED: Error =

@@ -16,8 +16,9 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::ScanRequest;
 use annulus_engine::{Error, checksum};
 
-use crate::context::done::Done;
+use crate::context::done::ServiceResult;
 use crate::context::{Context, TASKS_MAX, TaskOwner};
+use crate::replication::anti_entropy::streaming::StreamingResult;
 use crate::replication::anti_entropy::streaming::catch_up::{
     PAGE_BYTES_RANGE, SCANNED_PAGES_MAX, send_page,
 };
@@ -100,7 +101,7 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
             tracing::warn!(%error, "cannot read a page for another replica");
             sync_failed::encode(id, None)
         });
-        Done::SyncServed { to: from, page: Ok(page) }
+        StreamingResult::SyncServed { to: from, page: Ok(page) }.done()
     });
 }
 

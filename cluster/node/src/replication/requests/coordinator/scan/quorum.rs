@@ -22,10 +22,10 @@ use futures_util::future::{Either, select};
 use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
-use crate::context::done::Done;
+use crate::context::done::ServiceResult;
 use crate::context::memory::NO_MEMORY;
 use crate::context::quorum_page::{
-    LocalPage, PageRequest, PageStep, PeerPage, Quorum, QuorumPage, RawReply,
+    LocalPage, PageRequest, PageStep, PeerPage, Quorum, QuorumPage, RawReply, ScanResult,
 };
 use crate::context::reply::{Target, client_message, failure_of};
 use crate::health::abilities::PRESENT;
@@ -82,7 +82,7 @@ pub(super) fn pause_or_refuse<D: Disk, R: Runtime>(
     let pause = cx.pause_for(PAGE_RETRY_NANOS);
     cx.spawn(async move {
         pause.await;
-        Done::Scan(Box::new((request, PageStep::Paused)))
+        ScanResult(request, PageStep::Paused).done()
     });
 }
 
@@ -91,8 +91,7 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
     replication: &mut Replication,
     cx: &mut Context<D, R>,
     clients: &mut impl Responder,
-    mut request: PageRequest,
-    step: PageStep,
+    ScanResult(mut request, step): ScanResult,
 ) {
     match step {
         PageStep::Reserved(None) => {
@@ -283,17 +282,12 @@ fn request_versions<D: Disk, R: Runtime>(
             match select(receiver, &mut timer).await {
                 Either::Left((reply, _)) => replies.push((peer, reply.ok())),
                 Either::Right(_) => {
-                    return Done::Scan(Box::new((
-                        request,
-                        PageStep::PeerLate { peer, nanos: wait_nanos },
-                    )));
+                    return ScanResult(request, PageStep::PeerLate { peer, nanos: wait_nanos })
+                        .done();
                 }
             }
         }
-        Done::Scan(Box::new((
-            request,
-            PageStep::PeersReplied { local, quorum, local_nanos, replies },
-        )))
+        ScanResult(request, PageStep::PeersReplied { local, quorum, local_nanos, replies }).done()
     });
 }
 
@@ -359,7 +353,7 @@ fn read_keys<D: Disk, R: Runtime>(
         for receiver in receivers {
             replies.push(receiver.await.ok());
         }
-        Done::Scan(Box::new((request, PageStep::KeysRead { page, replies, until })))
+        ScanResult(request, PageStep::KeysRead { page, replies, until }).done()
     });
 }
 

@@ -3,6 +3,7 @@
 //! Invariant: no decisions are made here. A service borrows it for a call, beside its own state, which no
 //! other service touches.
 
+mod abilities;
 pub(crate) mod absence;
 pub(crate) mod admin;
 pub(crate) mod admission;
@@ -31,6 +32,7 @@ pub(crate) mod pending;
 pub(crate) mod quorum_page;
 pub(crate) mod quotas;
 pub(crate) mod reply;
+pub(crate) mod responder;
 pub(crate) mod serving;
 pub(crate) mod sizes;
 pub(crate) mod spare;

@@ -42,17 +42,21 @@ use annulus_net::server_connection::{Gate, MemoryBudget, Purpose, ServerInfo};
 use annulus_net::wire::hello::{Node as WireNode, Run};
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
+use futures_util::FutureExt;
 
+use crate::Replication;
 use crate::commands::{AdminRequest, SlowLog};
 use crate::context::admin::{self, NodeServices};
 use crate::context::admission::Admission;
-use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::answer::{Answer, Origin};
+use crate::context::done::ServiceResult;
 use crate::context::earlier_writes::EarlierWrites;
 use crate::context::fence::Fence;
 use crate::context::hot::{HotKeys, Load};
 use crate::context::links::Links;
 use crate::context::mesh::{Mesh, Message, Peers, ShardMap};
 use crate::context::quotas::{NodeQuotas, Quotas};
+use crate::context::responder::Responder;
 use crate::context::serving::ServingState;
 use crate::context::sizes::{self, Sizes};
 use crate::context::tasks::Tasks;
@@ -60,7 +64,7 @@ use crate::context::timing::Timings;
 use crate::context::wait_queue::WaitQueue;
 use crate::context::waiting::WaitingTasks;
 use crate::context::writes::WriteQueue;
-use crate::context::{Context, Network, Watched};
+use crate::context::{Context, Network, TaskOwner, Watched};
 use crate::event_loop::mesh::send_messages;
 use crate::event_loop::reopen::Reopener;
 use crate::frontend::Wires;
@@ -76,10 +80,10 @@ use crate::metrics::{NamespaceNumbers, ShardSnapshot, TimingMetrics};
 use crate::replication::anti_entropy::heartbeats::{HeartbeatBoard, HeartbeatExchange};
 use crate::replication::anti_entropy::replication_lag;
 use crate::replication::commands::stored_bytes::StoredBytesPoll;
+use crate::replication::ids::first_id;
 use crate::replication::membership::clock::Clock;
-use crate::replication::membership::conditions;
 use crate::replication::membership::truncation::follow_truncations;
-use crate::replication::{Replication, ReplicationOptions};
+use crate::replication::membership::{ReplicationOptions, conditions};
 use crate::timeouts::{COMMAND_NANOS, REPLICA_DRAIN_NANOS, SWEEP_NANOS};
 
 /// Interval of the check for connection timeouts, in nanoseconds.
@@ -162,7 +166,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 options.replication.topology.generation(),
                 now,
             ),
-            crate::replication::first_id(options.replication.life),
+            first_id(options.replication.life),
         );
         let gate = Rc::new(Authenticator::new(Rc::clone(&options.schema), options.secret));
         let quotas = Quotas::new(Arc::default(), &options.schema);
@@ -355,7 +359,9 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         worked |= replication.turn(cx, clients, links);
         worked |= send_messages(cx, &mut replication.gossip, clients, peers);
         if self.draining.is_none() {
-            sizes::turn(cx);
+            if cx.watched.sizes.next_timeout().is_some_and(|due| due <= cx.now) {
+                begin_size_count(cx);
+            }
         } else if self.must_confirm_stop
             && self.has_nothing_in_flight()
             && self.replication.hand_over(&self.cx)
@@ -568,7 +574,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.cx.watched.usage.get_mut().follow(|id| schema.resolve(id).map(|it| it.id));
         let before = std::mem::replace(&mut self.cx.schema, schema);
         self.cx.offer_hedging();
-        sizes::follow_quotas(&mut self.cx);
+        let Watched { sizes, quotas, .. } = &mut self.cx.watched;
+        sizes::follow_quotas(sizes, quotas, &self.cx.schema, self.cx.now);
         self.replication.repair.forget_dropped(&mut self.cx, &before);
         self.replication.spread_settings(&mut self.cx, &before);
         follow_truncations(&mut self.replication.forwards, &mut self.cx, &before);
@@ -789,5 +796,22 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             &self.replication.gossip,
             &self.replication.replica,
         )
+    }
+}
+
+#[cold]
+fn begin_size_count<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
+    let (moment, Watched { sizes, quotas, .. }) = (cx.moment(), &mut cx.watched);
+    let count = sizes::begin_count(
+        sizes,
+        quotas,
+        &cx.store,
+        &cx.schema,
+        &cx.network.topology,
+        cx.map,
+        moment,
+    );
+    if let Some(count) = count {
+        cx.spawn_as(TaskOwner::Client, "size estimate", count.map(ServiceResult::done));
     }
 }

@@ -42,6 +42,9 @@ pub mod start;
 mod timeouts;
 pub mod units;
 
+use annulus_cluster::coordinator::Fallbacks;
+use annulus_engine::model::Instant;
+
 pub use crate::context::admin::{AdminJob, NodeServices, Recalled, Vote, disk_level};
 pub use crate::context::answer::{Answer, ConnectionKey, Origin};
 pub use crate::context::hot::{HotKey, Load};
@@ -54,17 +57,50 @@ pub use crate::frontend::redis::script::CpuClock;
 pub use crate::frontend::redis::script::cache::RedisScripts;
 pub use crate::frontend::{Verdict, Wires};
 pub use crate::metadata::map_readers::RedisMapReaders;
-pub use crate::replication::ReplicationOptions;
+pub use crate::replication::membership::ReplicationOptions;
 pub use crate::replication::requests::feed::FeedRule;
 // For the program and for backups; not a stable interface.
 #[doc(hidden)]
-pub use crate::{
-    context::admin::SlowLogs,
-    frontend::audit::{AUDIT, AuditedClient, Port as AuditedPort},
-    replication::with_client_record,
-};
+pub use crate::context::admin::SlowLogs;
+#[doc(hidden)]
+pub use crate::context::reply::with_client_record;
+#[doc(hidden)]
+pub use crate::frontend::audit::{AUDIT, AuditedClient, Port as AuditedPort};
 // For the reference pages; not a stable interface.
 #[doc(hidden)]
 pub use crate::frontend::redis::extended::{EXTENDED_COMMANDS, ExtendedCommand};
 #[doc(hidden)]
 pub use crate::replication::anti_entropy::heartbeats::HeartbeatBoard;
+
+/// The state of a shard's replication services. `event_loop/services.rs` drives them.
+struct Replication {
+    operations: crate::replication::requests::coordinator::operations::Operations,
+    forwards: crate::replication::forward::Forwards,
+    own_faults: crate::replication::requests::own_faults::OwnFaults,
+    replica: crate::replication::replica::Replica,
+    /// `None` if each shard announces its clock directly.
+    heartbeats: Option<crate::replication::anti_entropy::heartbeats::HeartbeatExchange>,
+    /// Boot epoch of the node, and how often this shard was reopened since.
+    boot_epoch: (u64, u64),
+    settings: crate::replication::membership::settings::Settings,
+    early: crate::replication::requests::early::EarlyRequests,
+    fallbacks: Fallbacks,
+    catch_up: crate::replication::anti_entropy::streaming::catch_up::CatchUp,
+    repair: crate::replication::anti_entropy::streaming::repair::Repair,
+    rebuild: crate::replication::anti_entropy::streaming::rebuild::Rebuild,
+    gossip: crate::replication::membership::gossip::Gossip,
+    registers: crate::replication::membership::consensus::Registers,
+    keys: crate::replication::requests::linearizable::Keys,
+    moves: crate::replication::membership::rebalance::moves::Moves,
+    grace: crate::replication::membership::rebalance::grace::GraceExtender,
+    absent: crate::replication::membership::rebalance::absent::Absent,
+    feeds: crate::replication::requests::feed::Feeds,
+    anti_entropy: crate::replication::anti_entropy::AntiEntropy,
+    missed_writes: crate::replication::anti_entropy::missed_writes::MissedWrites,
+    handovers: crate::replication::anti_entropy::handover::Handovers,
+    sequences: crate::replication::replica::sequences::SequenceStart,
+    /// The last result of [`Replication::window`], and until when it may be reused.
+    window: (Option<u32>, Instant),
+    /// Until then, only a timer of theirs makes a loop iteration visit the background services.
+    next_background: Instant,
+}

@@ -19,7 +19,7 @@
 pub(crate) mod anti_entropy;
 pub(crate) mod commands;
 pub(crate) mod forward;
-mod ids;
+pub(crate) mod ids;
 pub(crate) mod membership;
 mod messages;
 pub(crate) mod replica;
@@ -28,13 +28,12 @@ pub(crate) mod requests;
 use std::rc::Rc;
 
 use annulus_cluster::anti_entropy::{
-    Moves as TrackedMoves, Options as TrackingOptions, PeerShard, Shared, Tracking,
+    Moves as TrackedMoves, Options as TrackingOptions, Shared, Tracking,
 };
 use annulus_cluster::coordinator::{CoordinatorOptions, Fallbacks};
 use annulus_cluster::internal::InFlight;
 use annulus_cluster::message::envelope;
 use annulus_cluster::rebalance::ClusterMap;
-use annulus_cluster::rebalance::plan::Rules;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Timestamp};
@@ -42,24 +41,25 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
 use annulus_net::wire::response::Failure;
 
+use crate::Replication;
 use crate::context::Context;
-use crate::context::answer::{Answer, Responder};
+use crate::context::answer::Answer;
 use crate::context::late::LateRecords;
 use crate::context::links::Links;
 use crate::context::mesh::ShardMap;
 use crate::context::peers::PeerEvent;
+use crate::context::responder::Responder;
 use crate::metadata::namespaces::Schema;
 use crate::metrics::ShardSnapshot;
 use crate::replication::anti_entropy::AntiEntropy;
 use crate::replication::anti_entropy::handover::Handovers;
-use crate::replication::anti_entropy::heartbeats::HeartbeatExchange;
 use crate::replication::anti_entropy::missed_writes::MissedWrites;
 use crate::replication::anti_entropy::streaming::catch_up::CatchUp;
 use crate::replication::anti_entropy::streaming::rebuild::Rebuild;
 use crate::replication::anti_entropy::streaming::repair::Repair;
 use crate::replication::anti_entropy::streaming::session::Session;
-use crate::replication::commands::Commands;
 use crate::replication::forward::Forwards;
+use crate::replication::ids::{BOOT_EPOCHS_PER_START, first_id, tracking_boot_epoch};
 use crate::replication::membership::clock::Clock;
 use crate::replication::membership::consensus::Registers;
 use crate::replication::membership::gossip::Gossip;
@@ -68,7 +68,7 @@ use crate::replication::membership::rebalance::grace::GraceExtender;
 use crate::replication::membership::rebalance::moves::Moves;
 use crate::replication::membership::rebalance::split::split_shard;
 use crate::replication::membership::settings::Settings;
-use crate::replication::membership::truncation;
+use crate::replication::membership::{ReplicationOptions, truncation};
 use crate::replication::replica::hints::Hints;
 use crate::replication::replica::sequences::SequenceStart;
 use crate::replication::replica::{Replica, succession};
@@ -79,81 +79,12 @@ use crate::replication::requests::linearizable::Keys;
 use crate::replication::requests::own_faults::OwnFaults;
 use crate::timeouts::{BACKGROUND_PAUSE_NANOS, WINDOW_REUSE_NANOS};
 
-pub use crate::context::reply::with_client_record;
-
-/// Cluster configuration of a shard server.
-#[derive(Clone, Debug)]
-pub struct ReplicationOptions {
-    /// Members and placement.
-    pub topology: Rc<Topology>,
-    /// Boot epoch: counts the starts of this node, so that peers can tell them apart.
-    pub life: u64,
-    /// Hint quota of this shard: most bytes of records kept for partitions that it is no replica of.
-    pub room_bytes_max: u64,
-    /// Rules by which partitions move: all of them, except in tests that show what each is for.
-    pub rules: Rules,
-    /// Nanoseconds that a node must be down before it is removed; `None`: it is never removed.
-    pub replace_after: Option<u64>,
-    /// Whether timestamps of other nodes are followed when they run far ahead of the clock: always, except
-    /// in a test that shows why.
-    pub follows_stamps: bool,
-}
-
-/// The replication state of one shard, by service.
-pub(crate) struct Replication {
-    pub(crate) operations: Operations,
-    pub(crate) forwards: Forwards,
-    own_faults: OwnFaults,
-    pub(crate) replica: Replica,
-    /// `None` if each shard announces its clock directly.
-    pub(crate) heartbeats: Option<HeartbeatExchange>,
-    /// Boot epoch of the node, and how often this shard was reopened since.
-    boot_epoch: (u64, u64),
-    pub(crate) settings: Settings,
-    early: EarlyRequests,
-    fallbacks: Fallbacks,
-    pub(crate) catch_up: CatchUp,
-    pub(crate) repair: Repair,
-    pub(crate) rebuild: Rebuild,
-    pub(crate) gossip: Gossip,
-    pub(crate) registers: Registers,
-    pub(crate) keys: Keys,
-    pub(crate) moves: Moves,
-    grace: GraceExtender,
-    pub(crate) absent: Absent,
-    pub(crate) feeds: Feeds,
-    anti_entropy: AntiEntropy,
-    missed_writes: MissedWrites,
-    handovers: Handovers,
-    sequences: SequenceStart,
-    /// The last result of [`Replication::window`], and until when it may be reused.
-    window: (Option<u32>, Instant),
-    /// Until then, only a timer of theirs makes a loop iteration visit the background services.
-    next_background: Instant,
-}
-
-/// First request id of a boot epoch. Ids of earlier epochs are never reused.
-pub(crate) fn first_id(boot_epoch: u64) -> u64 {
-    boot_epoch << 32
-}
-
 /// Forgets gaps of partitions that other shards of the node own: no peer would ever close them, and this
 /// shard could not report itself complete.
 pub(crate) fn forget_gaps_of_others<D: Disk, R: Runtime>(shard: &Shard<D, R>, map: ShardMap) {
     let all = map.partitioning().all();
     let others = all.filter(|partition| !map.is_own(*partition));
     others.for_each(|partition| shard.forget_gap(partition));
-}
-
-/// Most reopenings of a shard in one boot epoch that get a tracking epoch of their own.
-const BOOT_EPOCHS_PER_START: u64 = 64;
-
-/// Tracking epoch of a shard: grows with each reopening and with each start of the node.
-fn tracking_boot_epoch(start: u64, reopenings: u64) -> u64 {
-    // `start` may come from a peer.
-    start
-        .saturating_mul(BOOT_EPOCHS_PER_START)
-        .saturating_add(reopenings.min(BOOT_EPOCHS_PER_START - 1))
 }
 
 impl Replication {
@@ -243,13 +174,6 @@ impl Replication {
         let first = self.grace.next_timeout().map_or(first, |at| at.min(first));
         let first = self.own_faults.next_timeout().map_or(first, |at| at.min(first));
         self.gossip.next_timeout().map_or(first, |at| at.min(first))
-    }
-
-    /// Whether the other node is known to have restarted since boot epoch `start`.
-    fn has_started_since(&self, from: PeerShard, start: u64) -> bool {
-        self.replica
-            .tracking
-            .knows_later_boot_epoch(from, tracking_boot_epoch(start, BOOT_EPOCHS_PER_START - 1))
     }
 
     /// The largest request window among the other replicas. Finding it visits every node, so the result is reused
@@ -443,12 +367,6 @@ impl Replication {
         self.restart_tracking(cx, known_since);
         self.rebuild.forget(cx);
         self.repair.rebuild_trees(cx);
-    }
-
-    /// The services that handle operator commands.
-    pub(crate) fn commands(&mut self) -> Commands<'_> {
-        let Replication { gossip, registers, forwards, absent, moves, .. } = self;
-        Commands { gossip, registers, forwards, absent, moves }
     }
 
     /// The end of a loop iteration: carries out the decisions and sends all envelopes.

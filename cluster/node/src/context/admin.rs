@@ -5,13 +5,16 @@ use std::pin::Pin;
 
 use annulus_cluster::consensus::Acceptor;
 use annulus_cluster::{KnownRings, NodeId};
+use annulus_engine::disk::Disk;
 use annulus_engine::model::WallMicros;
+use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{ShardStats, SpaceLevel};
 use annulus_net::wire::hello::{self, NamespaceInfo};
 use annulus_net::wire::status::Status;
 
 use crate::commands::change::SchemaChange;
-use crate::commands::{AdminCommand, NsOutcome, SlowLog};
+use crate::commands::{AdminCommand, NsOutcome, SlowLog, SlowQuery};
+use crate::context::Context;
 use crate::metadata::member_commands::{ConfiguredLocation, Planned};
 use crate::metadata::namespaces::{Mode, Schema};
 use crate::metrics::{Gauges, ReplicationLag, ShardMetrics, ShardSnapshot};
@@ -268,5 +271,27 @@ pub fn disk_level(level: SpaceLevel) -> crate::metrics::DiskLevel {
         SpaceLevel::Pace => DiskLevel::Pace,
         SpaceLevel::RefuseData => DiskLevel::Refuse,
         SpaceLevel::Reserve => DiskLevel::Reserve,
+    }
+}
+
+impl<D: Disk, R: Runtime> Context<D, R> {
+    /// The slow log of this shard, with all keys. If `reset`, the shard then forgets it.
+    pub(crate) fn slow_log(&self, reset: bool) -> SlowLog {
+        let log = self.timings.slow_log(self.network.topology.own(), self.map, &self.schema);
+        if reset {
+            self.timings.reset_slow_log(self.now);
+        }
+        log
+    }
+
+    /// The same for all shards of this node.
+    pub(crate) fn slow_log_of_node(
+        &self,
+        query: &SlowQuery,
+    ) -> impl Future<Output = SlowLog> + use<D, R> {
+        let own = || Box::pin(std::future::ready(vec![self.slow_log(query.reset)]));
+        let shards = self.services.slow_logs_of_shards(query.reset).unwrap_or_else(|| own());
+        let (node, limit) = (self.network.topology.own().0, query.row_limit());
+        async move { SlowLog { node, ..SlowLog::default() }.merge(shards.await, limit) }
     }
 }

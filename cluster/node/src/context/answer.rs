@@ -3,22 +3,13 @@
 //! Invariant: an [`Origin`] is consumed by exactly one answer.
 
 use annulus_cluster::anti_entropy::PeerShard;
-use annulus_engine::disk::Disk;
-use annulus_engine::model::{Dot, Instant, Pieces, Timestamp, Token, Value, WallMicros};
-use annulus_engine::runtime::Runtime;
+use annulus_engine::model::{Dot, Pieces, Timestamp, Value, WallMicros};
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::fields::Version;
 use annulus_net::wire::frame::{FRAME_BODY_MAX, Opcode};
-use annulus_net::wire::operation::Operation;
-use annulus_net::wire::response::{
-    self, BatchResults, Failure, Page, ReadInfo, ValueRef, WriteInfo,
-};
+use annulus_net::wire::response::{self, BatchResults, Failure, ReadInfo, ValueRef, WriteInfo};
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
-
-use crate::commands::error::AdminError;
-use crate::commands::redis::{ScriptRequest, SharedScript};
-use crate::context::Context;
 
 /// Identifies a connection of this shard; never reused while answers to it may be under way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -238,66 +229,3 @@ pub struct RedisOperationId {
 /// Identifies the queue of a key's operations: stored with the request and returned with its answer. 0 is
 /// none.
 pub(crate) type QueueNumber = u32;
-
-/// The value of a key as its clients see it.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct StoredValue<'a> {
-    /// `None` if the key is absent.
-    pub(crate) value: Option<Value<'a>>,
-    /// In milliseconds since 2024-01-01; 0 is never.
-    pub(crate) expiry_ms: u64,
-    /// The TTL that ends at that time, if a change has just started it; otherwise 0.
-    pub(crate) ttl_ms: u64,
-}
-
-/// Delivers answers. The services use this trait, so that they do not depend on the connections.
-pub(crate) trait Responder {
-    /// Sends an answer to its origin.
-    fn answer<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        origin: Origin,
-        answer: &Answer<'_>,
-    );
-
-    /// Takes an encoded Redis write that another node has forwarded. Returns a put if the caller should execute that for
-    /// the request. Otherwise the write was queued or refused.
-    fn receive_redis_write<'a, D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        request: PeerRequest,
-        deadline: Instant,
-        body: &'a [u8],
-        has_proposals: impl FnOnce(Token) -> bool,
-    ) -> Option<Operation<'a>>;
-
-    /// Applies the changes behind the write of a Redis queue to a newer value, and returns what to write instead. After
-    /// `None`, the write must not be applied.
-    fn reapply_redis_changes<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &Context<D, R>,
-        queue: RedisOperationId,
-        base: StoredValue<'_>,
-        version: Version,
-    ) -> Option<StoredValue<'_>>;
-
-    /// Executes another node's request on the cache of Redis scripts. Returns the script that it asks for, if any.
-    fn serve_script_request(&mut self, request: &ScriptRequest) -> Option<SharedScript>;
-
-    /// Sends the reply to an admin command to its origin.
-    fn answer_admin<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        origin: Origin,
-        reply: Result<Vec<u8>, AdminError>,
-    );
-
-    /// Sends a page of a scan to its origin. `next` is where the next page begins.
-    fn answer_page<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        origin: Origin,
-        page: Page,
-        next: Option<(Token, &[u8])>,
-    );
-}

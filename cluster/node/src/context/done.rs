@@ -17,6 +17,7 @@ use crate::commands::error::AdminError;
 use crate::context::answer::{Origin, PeerRequest};
 use crate::context::earlier_writes::KeyId;
 use crate::context::reply::{ReadKey, WriteError};
+use crate::context::sizes::Counted;
 use crate::context::view::ReplicaStatus;
 use crate::context::writes::WriteSample;
 use crate::metadata::namespaces::Mode;
@@ -78,6 +79,10 @@ pub(crate) trait ServiceResult: Any + Sized {
     fn done(self) -> Done {
         Done::Service(Self::SERVICE, Box::new(self))
     }
+}
+
+impl ServiceResult for Counted {
+    const SERVICE: Service = Service::Sizes;
 }
 
 /// A read or a sync that a proposer or an acceptor has waited for.

@@ -1,9 +1,8 @@
 //! A request for a page of a change feed, between the steps of `replication/requests/feed.rs`.
 
-use annulus_engine::model::{Instant, RecordRef, Timestamp, Token, TokenRange};
+use annulus_engine::model::{Instant, RecordRef, Timestamp, Token};
 use annulus_net::wire::changes::{ChangesHead, ChangesRequest, Exceptions};
 use annulus_net::wire::response::Page;
-use annulus_net::wire::scan::Scan;
 
 use crate::commands::error::AdminError;
 use crate::context::answer::Origin;
@@ -94,11 +93,4 @@ impl PageRecords {
     pub(crate) fn size(&self) -> usize {
         self.candidates.as_ref().map_or(self.encoded.size(), |it| it.size)
     }
-}
-
-/// An empty page of this target size.
-pub(crate) fn empty_page(size: u32) -> Page {
-    let (namespace, range) = (Default::default(), TokenRange::FULL);
-    let scan = Scan { namespace, count_max: 0, bytes_max: 0, flags: 0, range, after: &[] };
-    Page::new(&scan, u32::MAX, size)
 }

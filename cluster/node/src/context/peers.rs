@@ -1,5 +1,5 @@
 //! The condition of every node, as this shard knows it. Links, gossip, stop notices and replies update the table, and
-//! requests choose their nodes with [`Context::can`] and [`Context::best`].
+//! requests choose their nodes with `can` and `best` of `context/abilities.rs`.
 //!
 //! Invariant: the table affects only cost and availability. Fencing, purge floors and forced removals have their own
 //! evidence, so an outdated row costs at most a forward or a refusal.
@@ -9,17 +9,13 @@ pub(crate) mod races;
 use annulus_cluster::coordinator::health::SILENT_NANOS;
 use annulus_cluster::coordinator::{Health, PeerStatus};
 use annulus_cluster::{NodeId, Topology};
-use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, Token};
-use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::SpaceLevel;
+use annulus_engine::model::Instant;
 
-use crate::context::Context;
+use crate::health::Faults;
 use crate::health::abilities::{
-    self, ANSWERS, Abilities, CAUGHT_UP, FAULTLESS, HAS_SPACE, MAY_RUN, PRESENT, STORES_PROMPTLY,
-    TAKES_FORWARDS, TAKES_REDIS_CHANGES, TIMELY, TRUSTED, UNSTALLED,
+    self, ANSWERS, Abilities, FAULTLESS, MAY_RUN, PRESENT, STORES_PROMPTLY, TAKES_FORWARDS,
+    TAKES_REDIS_CHANGES, TIMELY, TRUSTED,
 };
-use crate::health::{Fault, Faults};
 use crate::timeouts::{
     FIRST_MESSAGE_NANOS, ISOLATED_NANOS, SPLIT_WAIT_NANOS, STOPPING_NANOS, UNSUPPORTED_NANOS,
 };
@@ -80,7 +76,7 @@ pub(crate) struct PeerTable {
     /// Latencies and request windows, which the quorum operations borrow.
     pub(crate) health: Health,
     /// The abilities that any row lacks.
-    lacks: Abilities,
+    pub(crate) lacks: Abilities,
     /// Whether any row has a `split_due`.
     is_splitting: bool,
     /// The average of linearizable reads.
@@ -89,85 +85,8 @@ pub(crate) struct PeerTable {
     pub(crate) silence_nanos: u64,
 }
 
-impl<D: Disk, R: Runtime> Context<D, R> {
-    /// Whether a node, which may be this one, has all these abilities for a key. Without a token, a fault of any of its
-    /// drives counts.
-    #[inline]
-    pub(crate) fn can(&self, node: NodeId, needed: Abilities, token: Option<Token>) -> bool {
-        (needed & FAULTLESS == 0
-            || self.all_can(needed & FAULTLESS)
-            || self.lacks(node, token) & needed == 0)
-            && (needed & !FAULTLESS == 0
-                || self.network.peers.is_in_contact(self.now, node, needed))
-    }
-
-    /// Whether no fault takes one of these abilities from any node, so that a request need not check its replicas.
-    #[inline]
-    pub(crate) fn all_can(&self, needed: Abilities) -> bool {
-        debug_assert_eq!(needed & !FAULTLESS, 0, "only faults are summarized");
-        (self.network.peers.lacks | self.own_disk_lacks()) & needed == 0
-    }
-
-    /// The first of the other replicas that is not suspected and can take over a request that needs these abilities.
-    /// Silent ones come last.
-    pub(crate) fn best(
-        &self,
-        replicas: &[NodeId],
-        needed: Abilities,
-        token: Token,
-    ) -> Option<NodeId> {
-        let others = replicas.iter().copied().filter(|it| *it != self.network.topology.own());
-        let able =
-            others.filter(|it| self.can(*it, needed | TRUSTED | TAKES_FORWARDS, Some(token)));
-        able.min_by_key(|it| !self.can(*it, ANSWERS | TIMELY, None))
-    }
-
-    /// The faults that a node has reported for the drive of a key.
-    pub(crate) fn reported_faults(&self, node: NodeId, token: Token) -> Faults {
-        let faults = self.network.peers.row(node).map(|it| it.faults).unwrap_or_default();
-        faults.of_token(self.network.topology.partitioning(), token)
-    }
-
-    /// Whether this shard refuses new data.
-    #[inline]
-    pub(crate) fn is_disk_full(&self) -> bool {
-        self.store.space_level() >= SpaceLevel::RefuseData
-    }
-
-    /// Whether this shard has [`Fault::Behind`].
-    #[inline]
-    pub(crate) fn is_catching_up(&self) -> bool {
-        self.watched.serving.is_behind && !self.is_disk_full()
-    }
-
-    #[cold]
-    fn lacks(&self, node: NodeId, token: Option<Token>) -> Abilities {
-        let reported = match (self.network.peers.row(node).map_or(0, |it| it.lacks), token) {
-            // A stalled drive fills the request window of its whole node, whose other drives then miss writes too.
-            (lacks @ 1.., Some(token)) if lacks & UNSTALLED == 0 => {
-                taken_by(self.reported_faults(node, token))
-            }
-            (lacks, _) => lacks,
-        };
-        match node == self.network.topology.own() {
-            true => reported & !(HAS_SPACE | CAUGHT_UP) | self.own_disk_lacks(),
-            false => reported,
-        }
-    }
-
-    /// This shard knows the state of its disk sooner than gossip does.
-    #[inline]
-    fn own_disk_lacks(&self) -> Abilities {
-        let faults = Faults::default()
-            .with(Fault::DiskFailed, self.store.is_poisoned())
-            .with(Fault::DiskFull, self.is_disk_full())
-            .with(Fault::Behind, self.is_catching_up());
-        if faults == Faults::default() { 0 } else { taken_by(faults) }
-    }
-}
-
 #[cold]
-fn taken_by(faults: Faults) -> Abilities {
+pub(crate) fn taken_by(faults: Faults) -> Abilities {
     FAULTLESS & !abilities::with_faults(faults)
 }
 
@@ -308,9 +227,21 @@ impl PeerTable {
         if self.is_splitting { self.row(node)?.split_due } else { None }
     }
 
+    /// The faults that a node has reported.
+    #[inline]
+    pub(crate) fn faults_of(&self, node: NodeId) -> Faults {
+        self.row(node).map(|it| it.faults).unwrap_or_default()
+    }
+
+    /// The abilities that those faults take from the node as a whole.
+    #[inline]
+    pub(crate) fn lacks_of(&self, node: NodeId) -> Abilities {
+        self.row(node).map_or(0, |it| it.lacks)
+    }
+
     /// Whether the node has those of these abilities that do not depend on its faults.
     #[inline]
-    fn is_in_contact(&self, now: Instant, node: NodeId, needed: Abilities) -> bool {
+    pub(crate) fn is_in_contact(&self, now: Instant, node: NodeId, needed: Abilities) -> bool {
         let (peer, health) = (self.row(node), &self.health);
         let contact = peer.map(|it| it.contact).unwrap_or_default();
         let is_trusted = || health.peer_status(node) == PeerStatus::Healthy;

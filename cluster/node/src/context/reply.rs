@@ -7,13 +7,15 @@ use annulus_engine::Error;
 use annulus_engine::model::causality::{BoundContext, Context, ContextSecret, KeyState};
 use annulus_engine::model::context::{VERSION_CONTEXT_SIZE, version_context};
 use annulus_engine::model::{
-    Dot, Kind, NamespaceId, Pieces, RecordRef, Timestamp, Token, Value, VersionVector, WallMicros,
+    Dot, Kind, NamespaceId, Pieces, RecordRef, Timestamp, Token, TokenRange, Value, VersionVector,
+    WallMicros,
 };
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::fields::{OperationFlags, Version};
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::operation::CONTEXT_SIZE_MAX;
-use annulus_net::wire::response::{BatchResults, Failure, ReadInfo, ValueRef};
+use annulus_net::wire::response::{BatchResults, Failure, Page, ReadInfo, ValueRef};
+use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 
 use crate::context::answer::{Answer, ConnectionKey, Origin, QueueNumber, RedisOperationId};
@@ -310,3 +312,10 @@ pub(crate) fn sign(
 /// The message for a write that was withdrawn.
 pub(crate) const WITHDRAWN: &str =
     "the disk of the coordinating node does not work, so the write was not started; send it again";
+
+/// An empty page of this target size.
+pub(crate) fn empty_page(size: u32) -> Page {
+    let (namespace, range) = (Default::default(), TokenRange::FULL);
+    let scan = Scan { namespace, count_max: 0, bytes_max: 0, flags: 0, range, after: &[] };
+    Page::new(&scan, u32::MAX, size)
+}

@@ -15,19 +15,20 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use annulus_cluster::Topology;
+use annulus_cluster::coordinator::Moment;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::items::GroupSize;
 use annulus_engine::model::{
     Instant, NamespaceId, PlacementGroup, RecordRef, Timestamp, Token, TokenRange,
 };
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::{SampledItem, ScanRequest};
+use annulus_engine::shard::{SampledItem, ScanRequest, Shard};
 
 use self::tally::{CountingRules, Tally};
-use crate::context::done::{Service, ServiceResult};
 use crate::context::groups::{GroupCensus, warn_of_growth};
-use crate::context::quotas::StoredBytes;
-use crate::context::{Context, TaskOwner};
+use crate::context::mesh::ShardMap;
+use crate::context::quotas::{Quotas, StoredBytes};
+use crate::metadata::namespaces::Schema;
 use crate::metrics::StoredSize;
 
 /// Records in a full sample.
@@ -145,13 +146,13 @@ fn sample_ranges(runs: &[TokenRange], part: f64) -> Vec<TokenRange> {
     places
 }
 
-fn has_storage_quota<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
-    cx.watched.quotas.with_storage_limit().next().is_some()
+fn has_storage_quota(quotas: &Quotas) -> bool {
+    quotas.with_storage_limit().next().is_some()
 }
 
 /// The pause after a count that took this long.
-fn pause_nanos<D: Disk, R: Runtime>(cx: &Context<D, R>, count_nanos: u64) -> u64 {
-    match has_storage_quota(cx) {
+fn pause_nanos(quotas: &Quotas, count_nanos: u64) -> u64 {
+    match has_storage_quota(quotas) {
         true => count_nanos
             .saturating_mul(QUOTA_PAUSE_FACTOR)
             .clamp(QUOTA_PAUSE_NANOS, QUOTA_PAUSE_NANOS_MAX),
@@ -167,54 +168,54 @@ fn cluster_factor(topology: &Topology, group: PlacementGroup) -> f64 {
 }
 
 /// Applies the quotas of a new schema. The first storage quota ends the long pause before the next count.
-pub(crate) fn follow_quotas<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
-    let had_storage_quota = has_storage_quota(cx);
-    cx.watched.quotas.follow(&cx.schema);
-    cx.watched.quotas.set_counted_bytes(&cx.watched.sizes.cluster_bytes);
-    if has_storage_quota(cx) && !had_storage_quota {
-        cx.watched.sizes.next = cx.watched.sizes.next.map(|_| cx.now);
+pub(crate) fn follow_quotas(sizes: &mut Sizes, quotas: &mut Quotas, schema: &Schema, now: Instant) {
+    let had_storage_quota = has_storage_quota(quotas);
+    quotas.follow(schema);
+    quotas.set_counted_bytes(&sizes.cluster_bytes);
+    if has_storage_quota(quotas) && !had_storage_quota {
+        sizes.next = sizes.next.map(|_| now);
     }
 }
 
-/// Begins a count if one is due.
-#[inline]
-pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
-    if cx.watched.sizes.next_timeout().is_some_and(|due| due <= cx.now) {
-        begin_count(cx);
-    }
-}
-
+/// Returns the task of a count that is due, unless nothing has changed. [`counted`] takes its result.
 #[cold]
-fn begin_count<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
-    let stats = cx.store.stats();
+pub(crate) fn begin_count<D: Disk, R: Runtime>(
+    sizes: &mut Sizes,
+    quotas: &Quotas,
+    store: &Shard<D, R>,
+    schema: &Rc<Schema>,
+    topology: &Rc<Topology>,
+    map: ShardMap,
+    Moment { now, wall }: Moment,
+) -> Option<impl Future<Output = Counted> + use<D, R>> {
+    let stats = store.stats();
     let seen = (
         stats.table_records + stats.memory_keys as u64,
         stats.table_bytes + stats.memory_bytes as u64,
-        has_storage_quota(cx).then(|| {
-            (cx.store.visible().0, cx.network.topology.generation(), cx.schema.generation())
-        }),
+        has_storage_quota(quotas)
+            .then(|| (store.visible().0, topology.generation(), schema.generation())),
     );
-    let expired = cx.watched.sizes.expires.is_some_and(|expires| expires <= cx.wall.as_millis());
-    if cx.watched.sizes.seen == Some(seen) && !expired {
-        cx.watched.sizes.next = Some(cx.now.after_nanos(pause_nanos(cx, 0)));
-        return;
+    let expired = sizes.expires.is_some_and(|expires| expires <= wall.as_millis());
+    if sizes.seen == Some(seen) && !expired {
+        sizes.next = Some(now.after_nanos(pause_nanos(quotas, 0)));
+        return None;
     }
-    cx.watched.sizes.is_counting = true;
-    let part = sampled_part(seen.0, seen.1, cx.map.count());
-    let bits = cx.map.partition_bits();
+    sizes.is_counting = true;
+    let part = sampled_part(seen.0, seen.1, map.count());
+    let bits = map.partition_bits();
     let mut runs: Vec<TokenRange> = Vec::new();
-    for partition in cx.own_partitions() {
+    for partition in topology.partitions().filter(|partition| map.is_own(*partition)) {
         let range = partition.range(bits);
         match runs.last_mut() {
             Some(run) if run.last.0.checked_add(1) == Some(range.first.0) => run.last = range.last,
             _ => runs.push(range),
         }
     }
-    let (shard, began) = (cx.store.clone(), cx.now);
-    let (schema, topology) = (Rc::clone(&cx.schema), Rc::clone(&cx.network.topology));
-    let rules = CountingRules::new(&schema, cx.wall);
-    let estimates_groups = part < 1.0 && cx.schema.iter().any(|it| it.id.has_items());
-    cx.spawn_as(TaskOwner::Client, "size estimate", async move {
+    let (shard, began) = (store.clone(), now);
+    let (schema, topology) = (Rc::clone(schema), Rc::clone(topology));
+    let rules = CountingRules::new(&schema, wall);
+    let estimates_groups = part < 1.0 && schema.iter().any(|it| it.id.has_items());
+    Some(async move {
         let mut estimates = if estimates_groups { shard.large_groups().await } else { Vec::new() };
         estimates.retain(|it| runs.iter().any(|run| run.contains(it.token)));
         let mut census = GroupCensus::new(estimates);
@@ -271,20 +272,26 @@ fn begin_count<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
         }
         let expires = tallies.values().filter_map(|tally| tally.changes_at_ms).min();
         let groups = census.finish();
-        Counted { stored, expiring, cluster_bytes, groups, seen, expires, began, read_bytes }.done()
-    });
+        Counted { stored, expiring, cluster_bytes, groups, seen, expires, began, read_bytes }
+    })
 }
 
 /// A count has ended.
-pub(crate) fn counted<D: Disk, R: Runtime>(cx: &mut Context<D, R>, counted: Counted) {
-    assert!(cx.watched.sizes.is_counting, "one count runs at a time");
+pub(crate) fn counted(
+    sizes: &mut Sizes,
+    quotas: &mut Quotas,
+    schema: &Schema,
+    now: Instant,
+    counted: Counted,
+) {
+    assert!(sizes.is_counting, "one count runs at a time");
     let Counted { stored, expiring, cluster_bytes, groups, seen, expires, began, read_bytes } =
         counted;
-    warn_of_growth(&cx.schema, &cx.watched.sizes.groups, &groups);
-    let pause = pause_nanos(cx, cx.now.nanos_since(began));
-    let next = cx.watched.sizes.next.map(|_| cx.now.after_nanos(pause));
-    cx.watched.quotas.set_counted_bytes(&cluster_bytes);
-    cx.watched.sizes = Sizes {
+    warn_of_growth(schema, &sizes.groups, &groups);
+    let pause = pause_nanos(quotas, now.nanos_since(began));
+    let next = sizes.next.map(|_| now.after_nanos(pause));
+    quotas.set_counted_bytes(&cluster_bytes);
+    *sizes = Sizes {
         next,
         is_counting: false,
         seen: Some(seen),
@@ -293,12 +300,8 @@ pub(crate) fn counted<D: Disk, R: Runtime>(cx: &mut Context<D, R>, counted: Coun
         expiring,
         groups,
         cluster_bytes,
-        read_bytes: cx.watched.sizes.read_bytes + read_bytes,
+        read_bytes: sizes.read_bytes + read_bytes,
     };
-}
-
-impl ServiceResult for Counted {
-    const SERVICE: Service = Service::Sizes;
 }
 
 #[cfg(test)]

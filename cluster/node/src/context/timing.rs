@@ -17,28 +17,28 @@ mod request;
 mod slow_log;
 
 use std::cell::{Cell, RefCell};
-use std::future::Future;
 use std::rc::Rc;
 
 use ahash::AHashMap;
-use annulus_engine::disk::Disk;
+use annulus_cluster::NodeId;
 use annulus_engine::model::{Instant, NamespaceId, WallMicros};
-use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Mutation;
 use annulus_engine::timing::{LongStep, ShardTiming};
 use annulus_net::wire::status::{Class, Status};
 
-use crate::commands::{SlowLog, SlowQuery};
-use crate::context::Context;
+use crate::commands::SlowLog;
 use crate::context::answer::{Answer, Origin, PeerRequest};
+use crate::context::mesh::ShardMap;
 use crate::context::reply::Target;
-pub(crate) use crate::context::timing::followers::Follower;
-pub(crate) use crate::context::timing::newest::ClientLabel;
 use crate::context::timing::newest::{LISTED_NANOS_MIN, NewestRequests};
-pub(crate) use crate::context::timing::request::Label;
 use crate::context::timing::request::{Blocker, Clock, RequestId, Role, Sample, Tracked};
 use crate::context::timing::slow_log::RecentRequests;
+use crate::metadata::namespaces::Schema;
 use crate::metrics::{Latency, ShardMetrics, Stage, TimingMetrics};
+
+pub(crate) use crate::context::timing::followers::Follower;
+pub(crate) use crate::context::timing::newest::ClientLabel;
+pub(crate) use crate::context::timing::request::Label;
 
 /// A stall of this length is logged, in nanoseconds. The log limits the rate of repeated warnings.
 const WARNING_NANOS: u64 = 250_000_000;
@@ -464,29 +464,19 @@ impl State {
     }
 }
 
-impl<D: Disk, R: Runtime> Context<D, R> {
-    /// The slow log of this shard, with all keys. If `reset`, the shard then forgets it.
-    pub(crate) fn slow_log(&self, reset: bool) -> SlowLog {
-        let state = &mut *self.timings.state.borrow_mut();
-        let name_of = |id: NamespaceId| self.schema.resolve(id).map(|it| it.name.clone());
-        let own = self.network.topology.own();
-        let mut log = state.recent.report(own, self.map, (state.clock.now, state.wall), name_of);
-        log.newest = state.newest.report(self.map, name_of);
-        if reset {
-            state.newest.clear();
-            state.recent = RecentRequests::new(self.now);
-        }
+impl Timings {
+    /// The slow log of this shard, with all keys.
+    pub(crate) fn slow_log(&self, own: NodeId, map: ShardMap, schema: &Schema) -> SlowLog {
+        let state = &mut *self.state.borrow_mut();
+        let name_of = |id: NamespaceId| schema.resolve(id).map(|it| it.name.clone());
+        let mut log = state.recent.report(own, map, (state.clock.now, state.wall), name_of);
+        log.newest = state.newest.report(map, name_of);
         log
     }
 
-    /// The same for all shards of this node.
-    pub(crate) fn slow_log_of_node(
-        &self,
-        query: &SlowQuery,
-    ) -> impl Future<Output = SlowLog> + use<D, R> {
-        let own = || Box::pin(std::future::ready(vec![self.slow_log(query.reset)]));
-        let shards = self.services.slow_logs_of_shards(query.reset).unwrap_or_else(|| own());
-        let (node, limit) = (self.network.topology.own().0, query.row_limit());
-        async move { SlowLog { node, ..SlowLog::default() }.merge(shards.await, limit) }
+    pub(crate) fn reset_slow_log(&self, now: Instant) {
+        let state = &mut *self.state.borrow_mut();
+        state.newest.clear();
+        state.recent = RecentRequests::new(now);
     }
 }

@@ -11,16 +11,17 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Outcome;
 use annulus_net::wire::response::ReadInfo;
 
+use crate::Replication;
 use crate::context::admission::WaitStage;
-use crate::context::answer::{Answer, PeerRequest, Responder};
+use crate::context::answer::{Answer, PeerRequest};
 use crate::context::done::{Done, Reader, Service, ServiceResult};
 use crate::context::reply::{client_message, context_of, with_read_answer, with_record_of};
+use crate::context::responder::Responder;
 use crate::context::wait_queue::WaitReason;
-use crate::context::{Context, sizes};
+use crate::context::{Context, Watched, sizes};
 use crate::frontend::clients::Clients;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
-use crate::replication::Replication;
 use crate::replication::anti_entropy::streaming::StreamingResult;
 use crate::replication::commands::CommandStep;
 use crate::replication::membership::MembershipResult;
@@ -170,6 +171,9 @@ fn deliver<D: Disk, R: Runtime>(
             MembershipResult::finish(typed(result), cx, registers, moves, forwards);
         }
         Service::Streaming => StreamingResult::finish(typed(result), cx, replication),
-        Service::Sizes => sizes::counted(cx, typed(result)),
+        Service::Sizes => {
+            let Watched { sizes, quotas, .. } = &mut cx.watched;
+            sizes::counted(sizes, quotas, &cx.schema, cx.now, typed(result));
+        }
     }
 }

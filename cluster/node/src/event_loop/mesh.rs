@@ -4,8 +4,9 @@ use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
-use crate::context::answer::{Answer, Responder};
+use crate::context::answer::Answer;
 use crate::context::mesh::{Message, Peers, overloaded};
+use crate::context::responder::Responder;
 use crate::frontend::clients::Clients;
 use crate::replication::membership::gossip::Gossip;
 

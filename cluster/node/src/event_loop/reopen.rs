@@ -18,10 +18,10 @@ use annulus_engine::runtime::{Class, Runtime};
 use annulus_engine::shard::Shard;
 use futures_channel::oneshot;
 
+use crate::Replication;
 use crate::context::Context;
 use crate::event_loop::writes;
 use crate::frontend::clients::Clients;
-use crate::replication::Replication;
 
 /// Pause after the first failure, in nanoseconds; doubled after each further one.
 const PAUSE_NANOS: u64 = 100_000_000;

@@ -11,13 +11,14 @@ use annulus_engine::shard::Applied;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
+use crate::Replication;
 use crate::context::Context;
 use crate::context::admission::WaitStage;
-use crate::context::answer::{Answer, Responder};
+use crate::context::answer::Answer;
+use crate::context::responder::Responder;
 use crate::context::trace::{Step, Trace};
 use crate::context::writes::{Waiting, WriteOrigin};
 use crate::frontend::clients::Clients;
-use crate::replication::Replication;
 
 /// Answers the writes that have become visible.
 pub(crate) fn answer_visible<D: Disk, R: Runtime>(

@@ -16,9 +16,9 @@ use crate::commands::error::AdminError;
 use crate::commands::redis::{ScriptRequest, SharedScript};
 use crate::context::Context;
 use crate::context::answer::{
-    Answer, ConnectionKey, Origin, PeerRequest, QueueNumber, RedisOperationId, Responder,
-    StoredValue,
+    Answer, ConnectionKey, Origin, PeerRequest, QueueNumber, RedisOperationId,
 };
+use crate::context::responder::{Responder, StoredValue};
 use crate::context::timing::{TrackingId, error_of};
 use crate::frontend::Wires;
 use crate::frontend::access::Action;

@@ -24,6 +24,7 @@ use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
 
+use crate::Replication;
 use crate::commands::error::AdminError;
 use crate::commands::{AdminRequest, ParseError};
 use crate::context::Context;
@@ -37,7 +38,6 @@ use crate::frontend::access::{self, Action, Denial};
 use crate::frontend::audit::{AuditedClient, PendingChange, Port, Rejection};
 use crate::frontend::native::connections::Connections;
 use crate::metrics::Stage;
-use crate::replication::Replication;
 use crate::replication::requests::coordinator::scan::route_scan;
 
 /// Counts a request, checks its permissions, and writes a refusal to the audit log.

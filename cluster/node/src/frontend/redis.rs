@@ -80,12 +80,12 @@ use annulus_net::wire::operation::{Get, Operation};
 use annulus_net::wire::response::{Failure, ReadInfo};
 use annulus_net::wire::status::Status;
 
+use crate::Replication;
 use crate::context::Context;
-use crate::context::answer::{
-    Answer, ConnectionKey, Origin, REDIS_QUEUES, RedisOperationId, Responder,
-};
+use crate::context::answer::{Answer, ConnectionKey, Origin, REDIS_QUEUES, RedisOperationId};
 use crate::context::quotas::Demand;
 use crate::context::reply::Target;
+use crate::context::responder::Responder;
 use crate::context::timing::{Label, TrackingId};
 use crate::frontend::Wires;
 use crate::frontend::access::{Action, Denial};
@@ -114,7 +114,6 @@ use crate::frontend::redis::turns::{ScriptClient, ScriptTurns, Waiter};
 use crate::frontend::reply_memory::ReplyKind;
 use crate::metadata::redis::DATABASES;
 use crate::metrics::Stage;
-use crate::replication::Replication;
 
 /// Operations of all connections of a shard above which each connection has only one in flight. That keeps long
 /// pipelines below the limits at which other shards and nodes refuse requests.

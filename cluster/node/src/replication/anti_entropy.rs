@@ -36,7 +36,7 @@ use crate::timeouts::{EXCHANGE_NANOS, REST_NANOS, ROUND_NANOS};
 const FALLBACKS_AT_ONCE: usize = 64;
 
 /// Timers of anti-entropy.
-pub(super) struct AntiEntropy {
+pub(crate) struct AntiEntropy {
     pub(super) next_exchange: Instant,
     /// For gaps, hints and splits.
     next_check: Instant,

@@ -36,6 +36,7 @@ use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
 use serde::Serialize;
 
+use crate::Replication;
 use crate::commands::change::{MetadataChange, SchemaChange};
 use crate::commands::clock::ClockReply;
 use crate::commands::error::AdminError;
@@ -47,9 +48,10 @@ use crate::commands::{
 };
 use crate::context::Context;
 use crate::context::admin::AdminJob;
-use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::answer::{Answer, Origin};
 use crate::context::done::{Done, Service, ServiceResult};
 use crate::context::peers::PeerEvent;
+use crate::context::responder::Responder;
 use crate::health::{Outage, is_replaced};
 use crate::metadata::member_commands::MemberArgs;
 use crate::metadata::namespaces::{DEFAULT_NAME, Refusal};
@@ -514,5 +516,13 @@ impl CommandStep {
                 recovery::apply(cx, commands.forwards, origin, deadline, *plan, method);
             }
         }
+    }
+}
+
+impl Replication {
+    /// The services that handle operator commands.
+    pub(crate) fn commands(&mut self) -> Commands<'_> {
+        let Replication { gossip, registers, forwards, absent, moves, .. } = self;
+        Commands { gossip, registers, forwards, absent, moves }
     }
 }

@@ -31,17 +31,17 @@ use base64::engine::general_purpose::STANDARD;
 use futures_channel::oneshot;
 
 use crate::context::Context;
-use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::answer::{Answer, Origin};
 use crate::context::earlier_writes::{KeyId, LAST_WRITE};
 use crate::context::forwarded::{Forwarded, ForwardedRequests};
-use crate::metadata::upgrade::Feature;
-
 use crate::context::mesh::{FEED_QUERY, REDIS_CHANGE};
 use crate::context::pause::WAS_PAUSED;
 use crate::context::peers::PeerEvent;
+use crate::context::responder::Responder;
 use crate::health::abilities::{MAY_RUN, TAKES_FORWARDS};
 use crate::metadata::member_commands::{ADOPT, STOPPING};
 use crate::metadata::namespaces::Mode;
+use crate::metadata::upgrade::Feature;
 use crate::replication::forward::timed::{CLOCK_REPORT, ClockReport, TIMED, Timing, is_write};
 use crate::timeouts::{CLOCK_REPORT_NANOS, LONG_PAUSE_NANOS_MIN, NOTICE_NANOS, SWEEP_NANOS};
 

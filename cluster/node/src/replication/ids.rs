@@ -65,6 +65,22 @@ impl RepairId {
     }
 }
 
+/// First request id of a boot epoch. Ids of earlier epochs are never reused.
+pub(crate) fn first_id(boot_epoch: u64) -> u64 {
+    boot_epoch << 32
+}
+
+/// Most reopenings of a shard in one boot epoch that get a tracking epoch of their own.
+pub(crate) const BOOT_EPOCHS_PER_START: u64 = 64;
+
+/// Tracking epoch of a shard: grows with each reopening and with each start of the node.
+pub(crate) fn tracking_boot_epoch(start: u64, reopenings: u64) -> u64 {
+    // `start` may come from a peer.
+    start
+        .saturating_mul(BOOT_EPOCHS_PER_START)
+        .saturating_add(reopenings.min(BOOT_EPOCHS_PER_START - 1))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

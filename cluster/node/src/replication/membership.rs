@@ -19,8 +19,11 @@ pub(crate) mod settings;
 pub(crate) mod truncation;
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
+use annulus_cluster::Topology;
 use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::rebalance::plan::Rules;
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 
@@ -75,4 +78,22 @@ impl MembershipResult {
             }
         }
     }
+}
+
+/// Cluster configuration of a shard server.
+#[derive(Clone, Debug)]
+pub struct ReplicationOptions {
+    /// Members and placement.
+    pub topology: Rc<Topology>,
+    /// Boot epoch: counts the starts of this node, so that peers can tell them apart.
+    pub life: u64,
+    /// Hint quota of this shard: most bytes of records kept for partitions that it is no replica of.
+    pub room_bytes_max: u64,
+    /// Rules by which partitions move: all of them, except in tests that show what each is for.
+    pub rules: Rules,
+    /// Nanoseconds that a node must be down before it is removed; `None`: it is never removed.
+    pub replace_after: Option<u64>,
+    /// Whether timestamps of other nodes are followed when they run far ahead of the clock: always, except
+    /// in a test that shows why.
+    pub follows_stamps: bool,
 }

@@ -4,6 +4,7 @@
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::coordinator::OpId;
 use annulus_cluster::internal::{RebuildPage, RebuildPrefix};
 use annulus_cluster::message::batch::BatchMessage;
 use annulus_cluster::message::heartbeats::Heartbeats;
@@ -12,16 +13,16 @@ use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::codec::Malformed;
 
+use crate::Replication;
 use crate::context::Context;
-use crate::context::answer::{PeerRequest, Responder, Sender};
+use crate::context::answer::{PeerRequest, Sender};
 use crate::context::links::Lane;
 use crate::context::peers::PeerEvent;
+use crate::context::responder::Responder;
 use crate::context::view::View;
-use crate::replication::Replication;
 use crate::replication::anti_entropy::streaming::{catch_up, rebuild};
 use crate::replication::ids::{PageId, WriteId};
-use crate::replication::membership::settings::end_fork;
-use crate::replication::membership::settings::follow_address;
+use crate::replication::membership::settings::{end_fork, follow_address};
 use crate::replication::membership::truncation::note_announcement;
 use crate::replication::replica::KeyRead;
 use crate::replication::requests::admit_peer::{Incoming, PeerVerdict};
@@ -204,6 +205,26 @@ impl Replication {
             _ => self.exchange(cx, sender, message, bytes),
         }
         None
+    }
+
+    /// If the message is a replica's reply, attributes the last wait of its request to that replica.
+    #[inline]
+    fn time_reply<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        from: NodeId,
+        message: &PeerMessage<'_>,
+    ) {
+        let origin = match *message {
+            PeerMessage::WriteDone { id, .. } => match WriteId::decode(id) {
+                WriteId::Replicated(op) => self.operations.origin_of(op),
+                WriteId::Linearizable(id) => self.keys.origin_of(id),
+            },
+            PeerMessage::ReadDone { id, .. } => self.operations.origin_of(OpId(id)),
+            PeerMessage::KeySaid { id, .. } => self.keys.origin_of(id),
+            _ => return,
+        };
+        cx.timings.waited(origin, from);
     }
 
     /// A `Sync` or `SyncPage` of a rebuild. Neither waits, and their senders repeat what is not served.

@@ -11,11 +11,11 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 
+use crate::Replication;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::cluster::{MapVersion, map_version};
-use crate::replication::Replication;
 use crate::replication::commands::redis_options;
 use crate::timeouts::OPTIONS_NANOS;
 

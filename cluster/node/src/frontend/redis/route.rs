@@ -25,6 +25,7 @@ use annulus_net::wire::operation::{Operation, Put, WriteOptions};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
+use crate::Replication;
 use crate::context::Context;
 use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
 use crate::context::idempotency::InternalWriter;
@@ -40,7 +41,6 @@ use crate::frontend::redis::{RedisConnections, input};
 use crate::health::abilities::TAKES_REDIS_CHANGES;
 use crate::metadata::upgrade::Feature;
 use crate::metrics::Stage;
-use crate::replication::Replication;
 use crate::replication::forward::Route;
 
 /// Limits of a change that is forwarded to another node, so that it fits into a message. The limit in bytes applies to

@@ -21,13 +21,13 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
+use crate::Replication;
 use crate::commands::redis::{REDIS_SCRIPTS, ScriptRequest, SharedScript};
 use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::script::Digest;
 use crate::frontend::redis::script::cache::{self, RedisScripts, ShardScripts};
-use crate::replication::Replication;
 use crate::replication::commands::redis_options::send_to_live_nodes;
 
 /// Longest wait for the other nodes, in nanoseconds.

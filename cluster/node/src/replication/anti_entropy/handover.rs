@@ -22,11 +22,11 @@ use annulus_engine::model::{Instant, PartitionId, Timestamp};
 use annulus_engine::runtime::{Class, Runtime};
 use annulus_engine::shard::Shard;
 
+use crate::Replication;
 use crate::context::Context;
 use crate::context::view::View;
 use crate::health::abilities::{MAY_RUN, PRESENT};
 use crate::metadata::upgrade::Feature;
-use crate::replication::Replication;
 use crate::timeouts::{HANDOVER_NANOS_MAX, HANDOVER_STEP_NANOS, RETURNING_NANOS};
 
 /// In a smaller cluster, the node that returns could not write while its only peer is down.

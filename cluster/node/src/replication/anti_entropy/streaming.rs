@@ -22,9 +22,9 @@ use annulus_cluster::repair::{ReadId, Repairer};
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 
+use crate::Replication;
 use crate::context::Context;
 use crate::context::done::{Service, ServiceResult};
-use crate::replication::Replication;
 use crate::replication::anti_entropy::streaming::catch_up::{MergedPage, send_page};
 
 /// The result of a task of these services.

@@ -4,8 +4,6 @@
 //! sent only when an operator wants the log, and earlier releases refuse them as unsupported.
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::OpId;
-use annulus_cluster::message::PeerMessage;
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
@@ -15,10 +13,8 @@ use crate::commands::{AdminRequest, SilentNode, SlowLog, SlowQuery, SlowReply};
 use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::context::{Context, TaskOwner};
-use crate::replication::Replication;
 use crate::replication::commands::{Commands, to_json};
 use crate::replication::forward::PendingReply;
-use crate::replication::ids::WriteId;
 use crate::timeouts::REPLY_NANOS;
 
 impl Commands<'_> {
@@ -75,27 +71,5 @@ async fn log_of(node: NodeId, reply: Option<PendingReply>) -> Result<SlowLog, Si
             Err(silent("it runs an earlier release"))
         }
         _ => Err(silent("it did not reply within 1 s")),
-    }
-}
-
-impl Replication {
-    /// If the message is a replica's reply, attributes the last wait of its request to that replica.
-    #[inline]
-    pub(crate) fn time_reply<D: Disk, R: Runtime>(
-        &self,
-        cx: &Context<D, R>,
-        from: NodeId,
-        message: &PeerMessage<'_>,
-    ) {
-        let origin = match *message {
-            PeerMessage::WriteDone { id, .. } => match WriteId::decode(id) {
-                WriteId::Replicated(op) => self.operations.origin_of(op),
-                WriteId::Linearizable(id) => self.keys.origin_of(id),
-            },
-            PeerMessage::ReadDone { id, .. } => self.operations.origin_of(OpId(id)),
-            PeerMessage::KeySaid { id, .. } => self.keys.origin_of(id),
-            _ => return,
-        };
-        cx.timings.waited(origin, from);
     }
 }

@@ -18,11 +18,11 @@ use annulus_engine::model::{Instant, PlacementGroup};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 
+use crate::Replication;
 use crate::context::Context;
 use crate::context::quotas::{Account, StoredBytes};
 use crate::metadata::member_commands::STORED_BYTES;
 use crate::metadata::upgrade::Feature;
-use crate::replication::Replication;
 use crate::replication::forward::PendingReply;
 use crate::timeouts::POLL_NANOS;
 

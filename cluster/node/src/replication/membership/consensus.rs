@@ -44,10 +44,9 @@ use crate::context::{Context, TASKS_MAX};
 use crate::metadata::acceptor::{schema_of, state_of};
 use crate::metadata::namespaces::Schema;
 use crate::metadata::secret::ClusterSecret;
-use crate::replication::ReplicationOptions;
 use crate::replication::forward::Forwards;
-use crate::replication::membership::MembershipResult;
 use crate::replication::membership::truncation::quorum::{check_confirmed, truncated_names};
+use crate::replication::membership::{MembershipResult, ReplicationOptions};
 use crate::timeouts::{RECALL_NANOS, SPREAD_NANOS, STEP_DEADLINE_NANOS};
 
 /// Session numbers per boot epoch, one for each shard.

@@ -13,12 +13,12 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
+use crate::Replication;
 use crate::context::Context;
 use crate::context::answer::{Origin, Sender};
 use crate::context::links::Lane;
 use crate::context::peers::PeerEvent;
-use crate::replication::Replication;
-use crate::replication::requests::coordinator::MISROUTED_READ;
+use crate::replication::ids::{BOOT_EPOCHS_PER_START, tracking_boot_epoch};
 use crate::timeouts::EARLY_NANOS_MAX;
 
 /// The contents of an envelope.
@@ -59,6 +59,13 @@ impl Incoming<'_> {
 }
 
 impl Replication {
+    /// Whether the other node is known to have restarted since boot epoch `start`.
+    fn has_started_since(&self, from: PeerShard, start: u64) -> bool {
+        self.replica
+            .tracking
+            .knows_later_boot_epoch(from, tracking_boot_epoch(start, BOOT_EPOCHS_PER_START - 1))
+    }
+
     /// Checks the sender's membership and boot epoch, and the split, schema and fence of each request.
     #[inline(always)]
     pub(crate) fn admit_peer<D: Disk, R: Runtime>(
@@ -264,3 +271,7 @@ fn note_records_before_split<D: Disk, R: Runtime>(
         }
     });
 }
+
+/// The status with which a replica refuses a read that was planned with another topology. Reads have no
+/// [`Reason`](annulus_cluster::message::Reason), and earlier releases treat this status like any other refusal.
+pub(in crate::replication) const MISROUTED_READ: u16 = Status::EXPIRED.0;

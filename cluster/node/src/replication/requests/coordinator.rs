@@ -12,7 +12,7 @@
 //! middle of a request, so that replies find their connection. A write that was refused as not started was
 //! neither appended here nor sent to another node.
 
-mod current;
+pub(super) mod current;
 pub(crate) mod operations;
 mod order;
 mod read;
@@ -38,6 +38,7 @@ use annulus_net::wire::operation::{Delete, Operation as Request, Put};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
+use crate::Replication;
 use crate::context::Context;
 use crate::context::answer::{Answer, Origin};
 use crate::context::local::ResolvedOperation;
@@ -48,7 +49,6 @@ use crate::context::wait_queue::{Attempt, Blocked, WaitReason};
 use crate::health::abilities::{ANSWERS, STAMPS, TAKES_FORWARDS, TRUSTED};
 use crate::metadata::namespaces::{Mode, Namespace};
 use crate::metrics::Stage;
-use crate::replication::Replication;
 use crate::replication::forward::{ForwardRequest, Route};
 use crate::replication::membership::rebalance::split::is_any_splitting;
 use crate::replication::requests::admit::{self, DataRequest, Verdict};
@@ -59,37 +59,33 @@ use crate::replication::requests::levels::{
 };
 use crate::replication::requests::linearizable::{derived, single};
 
-/// The status with which a replica refuses a read that was planned with another topology. Reads have no
-/// [`Reason`](annulus_cluster::message::Reason), and earlier releases treat this status like any other refusal.
-pub(in crate::replication) const MISROUTED_READ: u16 = Status::EXPIRED.0;
-
 /// The nodes that a request is sent to, and how many of them must reply.
 #[derive(Clone, Copy)]
-struct Quorums<'a> {
-    requirement: Requirement,
+pub(super) struct Quorums<'a> {
+    pub(super) requirement: Requirement,
     /// The replicas that `requirement` applies to.
-    replicas: &'a [NodeId],
+    pub(super) replicas: &'a [NodeId],
     /// Replica sets with requirements of their own: first the other data centres, then the replicas that the
     /// partition moves to or from.
-    others: &'a [OtherReplicas<'a>],
+    pub(super) others: &'a [OtherReplicas<'a>],
     /// How many of `others` are data centres.
-    data_centres: usize,
-    fallbacks: &'a [NodeId],
+    pub(super) data_centres: usize,
+    pub(super) fallbacks: &'a [NodeId],
 }
 
 /// A get or a write, with the replicas of its key.
 #[derive(Clone, Copy)]
-struct PlacedRequest<'a> {
-    request: &'a Request<'a>,
-    namespace: &'a Namespace,
-    topology: &'a Rc<Topology>,
-    partition: PartitionId,
-    replicas: &'a [NodeId],
-    scope: Scope,
+pub(super) struct PlacedRequest<'a> {
+    pub(super) request: &'a Request<'a>,
+    pub(super) namespace: &'a Namespace,
+    pub(super) topology: &'a Rc<Topology>,
+    pub(super) partition: PartitionId,
+    pub(super) replicas: &'a [NodeId],
+    pub(super) scope: Scope,
     /// The node that the client sent it to.
-    entry: NodeId,
+    pub(super) entry: NodeId,
     /// How often it was forwarded.
-    hops: u8,
+    pub(super) hops: u8,
 }
 
 impl<'a> PlacedRequest<'a> {

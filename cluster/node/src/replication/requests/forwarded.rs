@@ -15,12 +15,13 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 
+use crate::Replication;
 use crate::context::Context;
-use crate::context::answer::{Answer, Origin, PeerRequest, Responder, Sender};
+use crate::context::answer::{Answer, Origin, PeerRequest, Sender};
 use crate::context::mesh::{FEED_QUERY, REDIS_CHANGE};
 use crate::context::reply::Target;
+use crate::context::responder::Responder;
 use crate::context::serving::RequestKind;
-use crate::replication::Replication;
 use crate::replication::forward::late_write;
 use crate::replication::forward::timed::{
     CLOCK_REPORT, ClockReport, ForwardedWrite, TIMED, Timing, is_write,

@@ -15,11 +15,12 @@ use annulus_net::wire::response::{Failure, decode_failure};
 use annulus_net::wire::status::{Class, Status};
 use futures_channel::oneshot;
 
+use crate::Replication;
 use crate::context::Context;
-use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::answer::{Answer, Origin};
 use crate::context::reply::Target;
+use crate::context::responder::Responder;
 use crate::health::abilities::{ANSWERS, PRESENT, STORES, TAKES_FORWARDS, TIMELY};
-use crate::replication::Replication;
 use crate::replication::forward::late::{Race, RaceAttempt, is_fault};
 use crate::replication::forward::{ForwardRequest, PeerReply, Route};
 use crate::timeouts::LONG_PAUSE_NANOS_MIN;

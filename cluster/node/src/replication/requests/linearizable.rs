@@ -65,9 +65,10 @@ use annulus_net::wire::fields::OnceId;
 use annulus_net::wire::status::Status;
 
 use crate::context::admission::WaitStage;
-use crate::context::answer::{Origin, Responder, Sender};
+use crate::context::answer::{Origin, Sender};
 use crate::context::done::{Done, PaxosIo};
 use crate::context::late::{LateRecords, RepairQueue};
+use crate::context::responder::Responder;
 use crate::context::writes::Waiting;
 use crate::context::{Context, trace};
 use crate::metrics::Stage;

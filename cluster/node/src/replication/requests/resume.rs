@@ -10,13 +10,14 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 
+use crate::Replication;
 use crate::context::Context;
-use crate::context::answer::{Answer, Responder};
+use crate::context::answer::Answer;
 use crate::context::mesh::with_operation;
 use crate::context::pause::WAS_PAUSED;
 use crate::context::reply::Target;
+use crate::context::responder::Responder;
 use crate::context::wait_queue::{Attempt, Blocked, QueuedRequest, WaitReason};
-use crate::replication::Replication;
 use crate::replication::requests::admit::{WaitLimits, latest_begin};
 use crate::replication::requests::coordinator::scan;
 use crate::replication::requests::feed;

@@ -21,10 +21,10 @@ use annulus_net::wire::status::Status;
 use smallvec::SmallVec;
 
 use super::table::{Cause, WatchTable};
+use crate::Replication;
 use crate::context::Context;
 use crate::context::pending::{PendingReplies, TaggedReply};
 use crate::health::abilities::STORES_PROMPTLY;
-use crate::replication::Replication;
 use crate::replication::forward::Route;
 use crate::replication::requests::feed::Feeds;
 use crate::replication::requests::feed::query::{ChangedTokens, Extent, FeedQuery};

@@ -15,13 +15,14 @@ use annulus_net::wire::fields::Version;
 
 use super::{BATCH_REPLY_BYTES, BATCH_WORK_BYTES, ChangeQueues, InFlight, Queue, Queued};
 use crate::context::Context;
-use crate::context::answer::{RedisOperationId, StoredValue};
+use crate::context::answer::RedisOperationId;
+use crate::context::responder::StoredValue;
 use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::script;
 use crate::frontend::redis::ttl::StartedTtl;
 
 impl ChangeQueues {
-    /// See [`Responder::reapply_redis_changes`](crate::context::answer::Responder::reapply_redis_changes).
+    /// See [`Responder::reapply_redis_changes`](crate::context::responder::Responder::reapply_redis_changes).
     pub(crate) fn reapply<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,

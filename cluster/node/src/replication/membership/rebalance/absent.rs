@@ -36,11 +36,10 @@ use crate::health::Fault;
 use crate::lifecycle::breakdown::{counts_as_down, loses_majority};
 use crate::metadata::member_commands::{DRAIN, Drain, PLANNED, Planned, WITHDRAWN};
 use crate::metadata::namespaces::Schema;
-use crate::replication::Gossip;
 use crate::replication::forward::Forwards;
 use crate::replication::membership::conditions;
 use crate::replication::membership::consensus::Registers;
-use crate::replication::membership::gossip::faults_in;
+use crate::replication::membership::gossip::{Gossip, faults_in};
 use crate::replication::membership::rebalance::moves::PLANNER_SHARD;
 use crate::timeouts::{ABSENCE_CHECK_NANOS, COMMAND_NANOS};
 

@@ -16,7 +16,7 @@ use crate::timeouts::EXTEND_NANOS;
 
 /// The schedule of one shard's messages.
 #[derive(Debug, Default)]
-pub(in crate::replication) struct GraceExtender {
+pub(crate) struct GraceExtender {
     /// `None` once all requests of older topologies have ended.
     next_check: Option<Instant>,
 }

@@ -20,7 +20,7 @@ use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
 use crate::context::peers::PeerEvent;
-use crate::replication::BOOT_EPOCHS_PER_START;
+use crate::replication::ids::BOOT_EPOCHS_PER_START;
 
 /// Splits the shard's partitions if the topology has more; `reopenings`: how often the shard was reopened.
 /// Returns whether the shard has as many partitions as the topology.

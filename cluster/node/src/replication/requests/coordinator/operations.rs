@@ -25,9 +25,10 @@ use smallvec::SmallVec;
 
 use self::batches::{Batches, ReadFollowers};
 use crate::context::admission::WaitStage;
-use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::answer::{Answer, Origin};
 use crate::context::links::Lane;
 use crate::context::reply::{ReadKey, with_read_answer};
+use crate::context::responder::Responder;
 use crate::context::trace::{Subject, Trace};
 use crate::context::writes::WriteSample;
 use crate::context::{Context, Network};

@@ -23,15 +23,16 @@ use annulus_net::wire::response::{Failure, decode_write};
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
 
-use crate::context::answer::{Answer, Origin, Responder};
+use crate::Replication;
+use crate::context::answer::{Answer, Origin};
 use crate::context::done::{Service, ServiceResult};
 use crate::context::reply::{Target, sign};
+use crate::context::responder::Responder;
 use crate::context::timing::Label;
 use crate::context::wait_queue::Blocked;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
-use crate::replication::Replication;
 
 /// The context with which an `lww` write is forwarded, unless the request needs no other than its own.
 #[inline]

@@ -34,8 +34,9 @@ use crate::context::wait_queue::{Blocked, WaitReason};
 use crate::lifecycle::SafetyRule;
 use crate::metrics::Stage;
 use crate::replication::replica::{self, Replica, basis};
+use crate::replication::requests::admit_peer::MISROUTED_READ;
+use crate::replication::requests::coordinator::Quorums;
 use crate::replication::requests::coordinator::operations::{Operation, OperationKind, Operations};
-use crate::replication::requests::coordinator::{MISROUTED_READ, Quorums};
 
 impl Operations {
     /// Whether a request that began now would only wait for other replicas until its deadline. The estimate comes from

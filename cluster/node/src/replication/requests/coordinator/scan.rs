@@ -25,6 +25,7 @@ use futures_channel::oneshot;
 use self::listing::Unseen;
 use self::local::PageFormat;
 use self::replicas::PageReplicas;
+use crate::Replication;
 use crate::context::answer::{Origin, Sender};
 use crate::context::done::ServiceResult;
 use crate::context::memory::{reserve, try_reserve};
@@ -37,7 +38,6 @@ use crate::context::wait_queue::{Attempt, Blocked, WaitReason};
 use crate::context::{Context, TaskOwner};
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
-use crate::replication::Replication;
 use crate::replication::requests::admit::{self, DataRequest};
 
 pub(crate) fn route_scan<D: Disk, R: Runtime>(

@@ -18,10 +18,11 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::admission::WaitStage;
-use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::answer::{Answer, Origin};
 use crate::context::done::{Done, OwnWrite};
 use crate::context::local::{Appended, OwnedMutation, record_of};
 use crate::context::reply::{Target, WriteError, client_message, context_after_write, sign};
+use crate::context::responder::Responder;
 use crate::context::timing::Label;
 use crate::context::trace::{Step, Subject, Trace};
 use crate::context::wait_queue::Blocked;

@@ -25,9 +25,9 @@ use annulus_engine::model::{Instant, Timestamp};
 use annulus_engine::runtime::{Class, Runtime};
 
 use super::{cursor, missing};
+use crate::Replication;
 use crate::context::Context;
 use crate::metadata::upgrade::Feature;
-use crate::replication::Replication;
 use crate::timeouts::SAVE_MS_MAX;
 
 /// They are also stored this many times in the shortest retention, so that their cursors are usable.

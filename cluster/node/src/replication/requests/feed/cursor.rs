@@ -15,10 +15,10 @@ use annulus_net::wire::changes::{ChangesRequest, Watermark};
 use annulus_net::wire::status::Status;
 
 use super::{FeedRule, Feeds, copy, history, horizon, refusal};
+use crate::Replication;
 use crate::commands::error::AdminError;
 use crate::context::Context;
 use crate::metadata::namespaces::{Feed, Mode, Namespace};
-use crate::replication::Replication;
 use crate::units::Span;
 
 pub(super) const START_AGAIN: &str = "discard the copy and begin a new one without a cursor";

@@ -16,11 +16,11 @@ use futures_util::StreamExt as _;
 
 use super::cursor::START_AGAIN;
 use super::{present, refusal};
+use crate::Replication;
 use crate::commands::error::AdminError;
 use crate::context::done::ServiceResult;
 use crate::context::feed::{Poll, PollStep};
 use crate::context::{Context, TaskOwner};
-use crate::replication::Replication;
 use crate::replication::requests::feed::FeedResult;
 
 /// What a member knows about the time of a cursor. The number is sent in the field `slowest_node` of the reply to

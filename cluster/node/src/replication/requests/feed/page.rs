@@ -19,8 +19,9 @@ use annulus_net::wire::changes::{ChangesHead, ChangesRequest, Exceptions};
 
 use super::FeedRule;
 use crate::context::candidates::Candidates;
-use crate::context::feed::{ChangesPage, PageRecords, empty_page};
+use crate::context::feed::{ChangesPage, PageRecords};
 use crate::context::memory::NO_MEMORY;
+use crate::context::reply::empty_page;
 
 /// Largest target size of a page, in bytes.
 const PAGE_SIZE_MAX: u32 = 1 << 20;

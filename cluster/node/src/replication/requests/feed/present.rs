@@ -19,12 +19,13 @@ use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 
 use super::history::Witness;
 use super::{missing, refusal, refuse};
+use crate::Replication;
 use crate::commands::error::AdminError;
 use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::done::{Done, ServiceResult};
-use crate::context::feed::{Poll, PollStep, empty_page};
-use crate::replication::Replication;
+use crate::context::feed::{Poll, PollStep};
+use crate::context::reply::empty_page;
 use crate::replication::forward::{ForwardRequest, PendingReply, Route};
 use crate::replication::requests::feed::FeedResult;
 

@@ -27,13 +27,13 @@ use annulus_net::wire::status::Status;
 
 use super::FeedRule;
 use super::query::{FeedQuery, RecordId, VOTES_MAX, Vote};
+use crate::Replication;
 use crate::context::Context;
 use crate::context::candidates::{Audience, Candidate, CandidateState, Candidates, Inquiry};
 use crate::context::done::ServiceResult;
 use crate::context::feed::{ChangesPage, Poll, PollStep};
 use crate::context::pending::TaggedReply;
 use crate::metrics::Stage;
-use crate::replication::Replication;
 use crate::replication::forward::Route;
 use crate::replication::replica::voting;
 use crate::replication::requests::feed::FeedResult;

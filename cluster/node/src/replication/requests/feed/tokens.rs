@@ -13,7 +13,8 @@ use annulus_net::wire::status::Status;
 use super::query::{ChangedTokens, Extent};
 use super::{Feeds, WAITING_MAX};
 use crate::context::Context;
-use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::answer::{Answer, Origin};
+use crate::context::responder::Responder;
 
 /// A request for tokens that has not been answered.
 pub(super) struct TokenPoll {

@@ -12,10 +12,11 @@ use annulus_engine::shard::Shard;
 use annulus_net::wire::status::Status;
 
 use super::query::{RecordId, Vote};
-use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::answer::{Answer, Origin};
 use crate::context::done::ServiceResult;
 use crate::context::feed::CastVotes;
 use crate::context::mesh::overloaded;
+use crate::context::responder::Responder;
 use crate::context::{Context, TASKS_MAX, TaskOwner};
 use crate::replication::replica::voting;
 use crate::replication::requests::feed::FeedResult;

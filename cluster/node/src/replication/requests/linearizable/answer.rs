@@ -12,8 +12,9 @@ use annulus_net::wire::response::{Failure, ReadInfo, ValueRef, WriteInfo};
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::answer::{Answer, Origin};
 use crate::context::reply::{ReadKey, failure_of, with_client_record};
+use crate::context::responder::Responder;
 use crate::context::writes::WriteSample;
 use crate::replication::replica::voting;
 use crate::replication::requests::linearizable::operation::{Derived, Operation};

@@ -25,15 +25,15 @@ use annulus_engine::shard::{Found, Probe};
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::operation::Get;
 
-use crate::context::answer::{REDIS_QUEUES, Responder};
+use crate::context::answer::REDIS_QUEUES;
+use crate::context::reply::Target;
+use crate::context::responder::Responder;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::upgrade::Feature;
-use crate::replication::requests::linearizable::one_disk::OwnRead;
-
-use crate::context::reply::Target;
 use crate::replication::replica::{Replica, basis, voting};
 use crate::replication::requests::batching::{BATCH_BYTES_MAX, OPEN_MAX, Spares};
 use crate::replication::requests::linearizable::answer::{ChosenRead, answer_read};
+use crate::replication::requests::linearizable::one_disk::OwnRead;
 use crate::replication::requests::linearizable::{Begun, Keys};
 use crate::replication::requests::local_reads::{
     ContinuedRead, LocalRead, LocalReads, ReadingBatches,

@@ -14,10 +14,10 @@ use annulus_net::wire::status::Status;
 use super::operation::Operation;
 use super::{Begun, Keys, Repair};
 use crate::context::Context;
-use crate::context::answer::{Answer, Origin, Responder};
-use crate::context::feed::empty_page;
+use crate::context::answer::{Answer, Origin};
 use crate::context::mesh::overloaded;
-use crate::context::reply::with_client_record;
+use crate::context::reply::{empty_page, with_client_record};
+use crate::context::responder::Responder;
 use crate::replication::replica::{Replica, voting};
 
 /// No further query begins while this many keys are under repair.

@@ -19,8 +19,9 @@ use annulus_net::wire::status::Status;
 use smallvec::SmallVec;
 
 use crate::context::Context;
-use crate::context::answer::{Origin, Responder, StoredValue};
+use crate::context::answer::Origin;
 use crate::context::reply::{ReadKey, with_client_record};
+use crate::context::responder::{Responder, StoredValue};
 use crate::metadata::namespaces::Mode;
 use crate::metadata::upgrade::Feature;
 use crate::replication::requests::linearizable::operation::{

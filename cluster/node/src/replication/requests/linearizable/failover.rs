@@ -12,8 +12,7 @@
 use annulus_cluster::linearizable::{Expect, Goal};
 use annulus_cluster::message::FORWARD_HOPS_MAX;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::Token;
-use annulus_engine::model::{Instant, Timestamp, Value};
+use annulus_engine::model::{Instant, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{Condition, Level, OperationFlags, Version};
 use annulus_net::wire::operation::{Delete, Get, Operation as Request, Put, WriteOptions};
@@ -21,8 +20,9 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::answer::{Origin, Responder};
+use crate::context::answer::Origin;
 use crate::context::reply::WITHDRAWN;
+use crate::context::responder::Responder;
 use crate::health::abilities::{
     ANSWERS, STORES, STORES_PROMPTLY, TAKES_FORWARDS, TIMELY, UNSTALLED,
 };

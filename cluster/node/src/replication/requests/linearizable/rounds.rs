@@ -22,9 +22,9 @@ use annulus_net::wire::fields::OnceId;
 use smallvec::SmallVec;
 
 use crate::context::Context;
-use crate::context::answer::Responder;
 use crate::context::idempotency::InternalWriter;
 use crate::context::reply::with_client_record;
+use crate::context::responder::Responder;
 use crate::lifecycle::SafetyRule;
 use crate::replication::requests::linearizable::answer::{ChosenRead, answer_read};
 use crate::replication::requests::linearizable::operation::{Derived, Inclusion, Operation, Write};

@@ -17,9 +17,9 @@ use annulus_engine::shard::Applied;
 use annulus_net::wire::fields::OperationFlags;
 
 use crate::context::Context;
-use crate::context::answer::Responder;
 use crate::context::done::{Done, PaxosIo};
 use crate::context::links::Lane;
+use crate::context::responder::Responder;
 use crate::context::trace::Subject;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::replication::forward::Forwards;

@@ -13,11 +13,11 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Found, PendingRead};
 
 use super::{ContinuedRead, LocalReads};
+use crate::Replication;
 use crate::context::Context;
 use crate::context::done::Reader;
 use crate::context::timing::{Label, Timings};
 use crate::metrics::Stage;
-use crate::replication::Replication;
 use crate::replication::ids::WriteId;
 use crate::timeouts::{HEDGE_NANOS_MAX, HEDGE_NANOS_MIN};
 

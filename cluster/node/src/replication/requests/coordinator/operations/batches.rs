@@ -24,11 +24,11 @@ use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::operation::{Delete, Operation as Request, Put};
 use smallvec::SmallVec;
 
+use crate::Replication;
 use crate::context::Context;
 use crate::context::reply::Target;
 use crate::metadata::namespaces::{Mode, Namespace};
 use crate::metadata::upgrade::Feature;
-use crate::replication::Replication;
 use crate::replication::requests::batching::{BATCH_BYTES_MAX, OPEN_MAX, Spares};
 use crate::replication::requests::coordinator::{PlacedRequest, Quorums};
 use crate::replication::requests::local_reads::ReadingBatches;

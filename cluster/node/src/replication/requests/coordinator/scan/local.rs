@@ -18,8 +18,7 @@ use annulus_net::wire::scan::{KEYS_ONLY, READS, Scan, TOMBSTONES};
 use super::listing::Unseen;
 use super::replicas::PageReplicas;
 use crate::context::quorum_page::{Agreement, LocalPage, Position};
-use crate::context::reply::{ReadKey, context_of, with_values};
-use crate::replication::with_client_record;
+use crate::context::reply::{ReadKey, context_of, with_client_record, with_values};
 
 /// A key whose siblings have more bytes begins a new page, so that the page fits into a message between nodes.
 const SIBLINGS_LARGE: usize = 1 << 20;

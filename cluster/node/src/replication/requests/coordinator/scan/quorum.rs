@@ -19,20 +19,21 @@ use annulus_net::wire::status::{Class, Status};
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 
+use crate::Replication;
 use crate::context::Context;
 use crate::context::admission::WaitStage;
-use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::answer::{Answer, Origin};
 use crate::context::done::ServiceResult;
 use crate::context::memory::NO_MEMORY;
 use crate::context::quorum_page::{
     LocalPage, PageRequest, PageStep, PeerPage, Quorum, QuorumPage, RawReply, ScanResult,
 };
 use crate::context::reply::{Target, client_message, failure_of};
+use crate::context::responder::Responder;
 use crate::health::abilities::PRESENT;
 use crate::lifecycle::SafetyRule;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
-use crate::replication::Replication;
 use crate::replication::forward::late::LatencyClass;
 use crate::replication::forward::{ForwardRequest, Route};
 use crate::replication::replica::basis;

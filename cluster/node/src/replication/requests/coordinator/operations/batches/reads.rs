@@ -18,9 +18,10 @@ use annulus_net::wire::operation::Get;
 use annulus_net::wire::response::ReadInfo;
 
 use super::OpenBatch;
-use crate::context::answer::{Origin, Responder};
+use crate::context::answer::Origin;
 use crate::context::done::Reader;
 use crate::context::reply::{ReadKey, Target, with_read_answer};
+use crate::context::responder::Responder;
 use crate::context::timing::{Label, TrackingId};
 use crate::context::view::ReplicaStatus;
 use crate::context::{Context, TASKS_MAX};

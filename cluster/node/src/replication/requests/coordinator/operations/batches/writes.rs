@@ -13,9 +13,10 @@ use annulus_net::wire::operation::Operation as Request;
 use annulus_net::wire::response::WriteInfo;
 
 use crate::context::Context;
-use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::answer::{Answer, Origin};
 use crate::context::local::{Appended, ResolvedOperation, record_of};
 use crate::context::reply::Target;
+use crate::context::responder::Responder;
 use crate::context::timing::{Follower, Label, TrackingId};
 use crate::replication::requests::batching::FOLLOWER_BYTES_MAX;
 use crate::replication::requests::coordinator::operations::{OperationKind, Operations};

@@ -1,5 +1,5 @@
 //! Change feeds in simulated clusters: mirrors are exact under all faults, and each rule of the feed is needed for that.
-//! The rules are in `cluster/node/src/replication/requests/feed.rs`.
+//! The rules are in `cluster/node/src/requests/feed.rs`.
 
 use annulus_engine::model::Instant;
 use annulus_engine::options::Durability;

@@ -20,7 +20,7 @@ const KNOWN_CYCLES: &[&str] = &[
     "cluster/node/src/frontend/redis/: connection scripting",
     "cluster/node/src/frontend/redis/script/: interpreter library reply sandbox",
     "cluster/node/src/metadata/: namespaces secret users",
-    "cluster/node/src/replication/requests/feed/: cursor history present",
+    "cluster/node/src/requests/feed/: cursor history present",
     "cluster/src/message/: codec keys",
     "cluster/src/repair/: merkle reading",
     "engine/src/driver/: executor fallback files ledger ring task_queue",

@@ -7,38 +7,20 @@ mod abilities;
 pub(crate) mod absence;
 pub(crate) mod admin;
 pub(crate) mod admission;
-pub(crate) mod answer;
 mod attempts;
-pub(crate) mod candidates;
 pub(crate) mod done;
 pub(crate) mod earlier_writes;
 mod expiry;
-pub(crate) mod feed;
 pub(crate) mod fence;
-pub(crate) mod forwarded;
-pub(crate) mod groups;
-pub(crate) mod hedge_delay;
-pub(crate) mod hot;
 pub(crate) mod idempotency;
-pub(crate) mod late;
-pub(crate) mod links;
+pub(crate) mod late_records;
 pub(crate) mod local;
 pub(crate) mod memory;
-pub(crate) mod mesh;
-pub(crate) mod outbox;
 pub(crate) mod pause;
-pub(crate) mod peers;
 pub(crate) mod pending;
-pub(crate) mod quorum_page;
-pub(crate) mod quotas;
-pub(crate) mod reply;
 pub(crate) mod responder;
 pub(crate) mod serving;
-pub(crate) mod sizes;
-pub(crate) mod spare;
 pub(crate) mod tasks;
-pub(crate) mod timing;
-pub(crate) mod trace;
 pub(crate) mod truncation;
 pub(crate) mod view;
 pub(crate) mod wait_queue;
@@ -70,34 +52,34 @@ use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::response::{Failure, WriteInfo};
 use annulus_net::wire::status::Status;
 
+use crate::accounting::hot::HotKeys;
+use crate::accounting::quotas::Quotas;
+use crate::accounting::sizes::Sizes;
+use crate::accounting::timing::Timings;
 use crate::context::admin::NodeServices;
 use crate::context::admission::Admission;
-use crate::context::answer::{Answer, Origin};
 use crate::context::done::Done;
 use crate::context::earlier_writes::EarlierWrites;
 use crate::context::fence::Fence;
-use crate::context::hot::HotKeys;
 use crate::context::idempotency::IdempotencyKeys;
-use crate::context::late::LateRecords;
-use crate::context::links::Lane;
-use crate::context::mesh::{Mesh, ShardMap};
-use crate::context::outbox::Outbox;
+use crate::context::late_records::LateRecords;
 use crate::context::pause::PauseDetector;
-use crate::context::peers::PeerTable;
-use crate::context::quotas::Quotas;
-use crate::context::reply::failure_of;
 use crate::context::serving::ServingState;
-use crate::context::sizes::Sizes;
-use crate::context::spare::SpareBuffers;
 use crate::context::tasks::Tasks;
-use crate::context::timing::Timings;
 use crate::context::truncation::Truncations;
 use crate::context::view::{ReplicaStatus, View};
 use crate::context::wait_queue::WaitQueue;
 use crate::context::waiting::WaitingTasks;
 use crate::context::writes::{WriteQueue, WriteSample};
+use crate::delivery::answer::{Answer, Origin};
+use crate::delivery::mesh::{Mesh, ShardMap};
+use crate::delivery::reply::failure_of;
+use crate::delivery::spare::SpareBuffers;
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
 use crate::metrics::{ShardMetrics, Stage, Usage};
+use crate::peers::PeerTable;
+use crate::peers::links::Lane;
+use crate::peers::outbox::Outbox;
 
 /// Most tasks (disk reads, conditional writes, scans) of one shard at a time.
 pub(crate) const TASKS_MAX: usize = 4096;
@@ -372,7 +354,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         error: &annulus_engine::Error,
         message: &'a str,
     ) -> Failure<'a> {
-        let failure = reply::failure_of(error, message);
+        let failure = failure_of(error, message);
         let replicas = self.network.topology.replicas(token.partition(self.map.partition_bits()));
         match failure.status {
             Status::CORRUPT if replicas.len() > 1 => Failure::new(Status::UNAVAILABLE, message),

@@ -20,6 +20,7 @@ mod done;
 mod mesh;
 mod redis;
 mod reopen;
+mod services;
 mod writes;
 
 #[cfg(test)]
@@ -45,26 +46,27 @@ use futures_channel::oneshot;
 use futures_util::FutureExt;
 
 use crate::Replication;
+use crate::accounting::hot::{HotKeys, Load};
+use crate::accounting::quotas::{NodeQuotas, Quotas};
+use crate::accounting::sizes::{self, Sizes};
+use crate::accounting::timing::Timings;
+use crate::anti_entropy::heartbeats::{HeartbeatBoard, HeartbeatExchange};
+use crate::anti_entropy::replication_lag;
 use crate::commands::{AdminRequest, SlowLog};
 use crate::context::admin::{self, NodeServices};
 use crate::context::admission::Admission;
-use crate::context::answer::{Answer, Origin};
 use crate::context::done::ServiceResult;
 use crate::context::earlier_writes::EarlierWrites;
 use crate::context::fence::Fence;
-use crate::context::hot::{HotKeys, Load};
-use crate::context::links::Links;
-use crate::context::mesh::{Mesh, Message, Peers, ShardMap};
-use crate::context::quotas::{NodeQuotas, Quotas};
 use crate::context::responder::Responder;
 use crate::context::serving::ServingState;
-use crate::context::sizes::{self, Sizes};
 use crate::context::tasks::Tasks;
-use crate::context::timing::Timings;
 use crate::context::wait_queue::WaitQueue;
 use crate::context::waiting::WaitingTasks;
 use crate::context::writes::WriteQueue;
 use crate::context::{Context, Network, TaskOwner, Watched};
+use crate::delivery::answer::{Answer, Origin};
+use crate::delivery::mesh::{Mesh, Message, Peers, ShardMap};
 use crate::event_loop::mesh::send_messages;
 use crate::event_loop::reopen::Reopener;
 use crate::frontend::Wires;
@@ -75,15 +77,14 @@ use crate::frontend::native::connections::Connections;
 use crate::frontend::prefetch::PrefetchBatch;
 use crate::frontend::slow_readers::disconnect_slow_readers;
 use crate::health::{Faults, NodeCondition, Traffic};
+use crate::ids::first_id;
+use crate::membership::clock::Clock;
+use crate::membership::truncation::follow_truncations;
+use crate::membership::{ReplicationOptions, conditions};
 use crate::metadata::namespaces::Schema;
 use crate::metrics::{NamespaceNumbers, ShardSnapshot, TimingMetrics};
-use crate::replication::anti_entropy::heartbeats::{HeartbeatBoard, HeartbeatExchange};
-use crate::replication::anti_entropy::replication_lag;
-use crate::replication::commands::stored_bytes::StoredBytesPoll;
-use crate::replication::ids::first_id;
-use crate::replication::membership::clock::Clock;
-use crate::replication::membership::truncation::follow_truncations;
-use crate::replication::membership::{ReplicationOptions, conditions};
+use crate::operator::stored_bytes::StoredBytesPoll;
+use crate::peers::links::Links;
 use crate::timeouts::{COMMAND_NANOS, REPLICA_DRAIN_NANOS, SWEEP_NANOS};
 
 /// Interval of the check for connection timeouts, in nanoseconds.
@@ -154,7 +155,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let (now, wall) = (runtime.now(), runtime.wall());
         let map = options.map.split_to(shard.splits());
         let cluster = options.facts.welcome.cluster;
-        crate::replication::forget_gaps_of_others(&shard, map);
+        crate::event_loop::services::forget_gaps_of_others(&shard, map);
         let floor = shard.floor();
         let clock = Clock::new(&runtime, map.own(), options.replication.follows_stamps, now);
         let clock_state = runtime.node_clock().map(|clock| clock.state()).unwrap_or_default();
@@ -260,10 +261,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     }
 
     /// Turns off a rule of the change feed, in tests that show what it is for.
-    pub fn disable_feed_rule(
-        &mut self,
-        rule: Option<crate::replication::requests::feed::FeedRule>,
-    ) {
+    pub fn disable_feed_rule(&mut self, rule: Option<crate::requests::feed::FeedRule>) {
         self.replication.feeds.disabled_rule = rule;
     }
 
@@ -628,7 +626,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
 
     /// Starts a compaction that an operator has requested: see [`Shard::request_compaction`].
     pub fn start_compaction(&self, only: Option<NamespaceId>) {
-        let begin = crate::replication::membership::truncation::retired_at(&self.cx);
+        let begin = crate::membership::truncation::retired_at(&self.cx);
         self.cx.store.request_compaction(only, begin);
     }
 

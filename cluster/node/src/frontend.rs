@@ -18,7 +18,7 @@ pub(crate) mod throttle;
 
 use annulus_engine::model::Instant;
 
-use crate::context::answer::ConnectionKey;
+use crate::delivery::answer::ConnectionKey;
 
 /// Most bytes in the results of a batch: its later reads are refused as too big.
 pub(crate) const BATCH_RESULT_BYTES_MAX: usize = 8 << 20;

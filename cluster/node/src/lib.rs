@@ -22,21 +22,30 @@
 
 #![forbid(unsafe_code)]
 
+mod accounting;
+mod anti_entropy;
 pub mod commands;
 mod compat;
 mod context;
+mod delivery;
 #[doc(hidden)]
 pub mod durable;
 mod event_loop;
+mod forward;
 mod frontend;
 pub mod health;
+mod ids;
 #[doc(hidden)]
 pub mod internal;
 #[doc(hidden)]
 mod lifecycle;
+mod membership;
 pub mod metadata;
 pub mod metrics;
-mod replication;
+mod operator;
+mod peers;
+mod replica;
+mod requests;
 #[doc(hidden)]
 pub mod start;
 mod timeouts;
@@ -45,60 +54,60 @@ pub mod units;
 use annulus_cluster::coordinator::Fallbacks;
 use annulus_engine::model::Instant;
 
+pub use crate::accounting::hot::{HotKey, Load};
+pub use crate::accounting::quotas::NodeQuotas;
 pub use crate::context::admin::{AdminJob, NodeServices, Recalled, Vote, disk_level};
-pub use crate::context::answer::{Answer, ConnectionKey, Origin};
-pub use crate::context::hot::{HotKey, Load};
-pub use crate::context::links::{Lane, LinkDown, Links, NoLinks};
-pub use crate::context::mesh::{Message, MovesReport, Peers, ShardMap};
-pub use crate::context::quotas::NodeQuotas;
+pub use crate::delivery::answer::{Answer, ConnectionKey, Origin};
+pub use crate::delivery::mesh::{Message, MovesReport, Peers, ShardMap};
 pub use crate::event_loop::{Changes, ShardServer, ShardServerOptions};
 pub use crate::frontend::redis::info::RedisTotals;
 pub use crate::frontend::redis::script::CpuClock;
 pub use crate::frontend::redis::script::cache::RedisScripts;
 pub use crate::frontend::{Verdict, Wires};
+pub use crate::membership::ReplicationOptions;
 pub use crate::metadata::map_readers::RedisMapReaders;
-pub use crate::replication::membership::ReplicationOptions;
-pub use crate::replication::requests::feed::FeedRule;
+pub use crate::peers::links::{Lane, LinkDown, Links, NoLinks};
+pub use crate::requests::feed::FeedRule;
 // For the program and for backups; not a stable interface.
 #[doc(hidden)]
 pub use crate::context::admin::SlowLogs;
 #[doc(hidden)]
-pub use crate::context::reply::with_client_record;
+pub use crate::delivery::reply::with_client_record;
 #[doc(hidden)]
 pub use crate::frontend::audit::{AUDIT, AuditedClient, Port as AuditedPort};
 // For the reference pages; not a stable interface.
 #[doc(hidden)]
-pub use crate::frontend::redis::extended::{EXTENDED_COMMANDS, ExtendedCommand};
+pub use crate::anti_entropy::heartbeats::HeartbeatBoard;
 #[doc(hidden)]
-pub use crate::replication::anti_entropy::heartbeats::HeartbeatBoard;
+pub use crate::frontend::redis::extended::{EXTENDED_COMMANDS, ExtendedCommand};
 
 /// The state of a shard's replication services. `event_loop/services.rs` drives them.
 struct Replication {
-    operations: crate::replication::requests::coordinator::operations::Operations,
-    forwards: crate::replication::forward::Forwards,
-    own_faults: crate::replication::requests::own_faults::OwnFaults,
-    replica: crate::replication::replica::Replica,
+    operations: requests::quorum::Operations,
+    forwards: forward::Forwards,
+    own_faults: requests::admission::own_faults::OwnFaults,
+    replica: replica::Replica,
     /// `None` if each shard announces its clock directly.
-    heartbeats: Option<crate::replication::anti_entropy::heartbeats::HeartbeatExchange>,
+    heartbeats: Option<anti_entropy::heartbeats::HeartbeatExchange>,
     /// Boot epoch of the node, and how often this shard was reopened since.
     boot_epoch: (u64, u64),
-    settings: crate::replication::membership::settings::Settings,
-    early: crate::replication::requests::early::EarlyRequests,
+    settings: membership::settings::Settings,
+    early: requests::admission::early::EarlyRequests,
     fallbacks: Fallbacks,
-    catch_up: crate::replication::anti_entropy::streaming::catch_up::CatchUp,
-    repair: crate::replication::anti_entropy::streaming::repair::Repair,
-    rebuild: crate::replication::anti_entropy::streaming::rebuild::Rebuild,
-    gossip: crate::replication::membership::gossip::Gossip,
-    registers: crate::replication::membership::consensus::Registers,
-    keys: crate::replication::requests::linearizable::Keys,
-    moves: crate::replication::membership::rebalance::moves::Moves,
-    grace: crate::replication::membership::rebalance::grace::GraceExtender,
-    absent: crate::replication::membership::rebalance::absent::Absent,
-    feeds: crate::replication::requests::feed::Feeds,
-    anti_entropy: crate::replication::anti_entropy::AntiEntropy,
-    missed_writes: crate::replication::anti_entropy::missed_writes::MissedWrites,
-    handovers: crate::replication::anti_entropy::handover::Handovers,
-    sequences: crate::replication::replica::sequences::SequenceStart,
+    catch_up: anti_entropy::streaming::catch_up::CatchUp,
+    repair: anti_entropy::streaming::repair::Repair,
+    rebuild: anti_entropy::streaming::rebuild::Rebuild,
+    gossip: membership::gossip::Gossip,
+    registers: membership::consensus::Registers,
+    keys: requests::linearizable::Keys,
+    moves: membership::rebalance::moves::Moves,
+    grace: membership::rebalance::grace::GraceExtender,
+    absent: membership::rebalance::absent::Absent,
+    feeds: requests::feed::Feeds,
+    anti_entropy: anti_entropy::AntiEntropy,
+    missed_writes: anti_entropy::missed_writes::MissedWrites,
+    handovers: anti_entropy::handover::Handovers,
+    sequences: replica::sequences::SequenceStart,
     /// The last result of [`Replication::window`], and until when it may be reused.
     window: (Option<u32>, Instant),
     /// Until then, only a timer of theirs makes a loop iteration visit the background services.

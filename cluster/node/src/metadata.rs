@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! a command -> commands/change.rs        a pure change of the schema
-//!           -> replication/membership/consensus.rs  proposes it to the metadata replicas
+//!           -> membership/consensus.rs  proposes it to the metadata replicas
 //!           -> acceptor.rs               what this node has promised and accepted
 //!           -> namespaces.rs             the schema, and its file
 //! ```

@@ -1,7 +1,7 @@
 //! The `DOWNTIME` file of a shard: the periods in which it was not running, as far as its data shows.
 //!
 //! If a data directory is rolled back to an older copy, the time since the copy becomes such a period. The change feed
-//! refuses cursors from these periods (`replication/requests/feed/history.rs` of the node crate).
+//! refuses cursors from these periods (`requests/feed/history.rs` of the node crate).
 //!
 //! Invariant: the shard has promised no timestamp within a period. The file is written at each start with a change feed,
 //! before the shard serves, and is replaced atomically. Releases that do not know the file ignore it.

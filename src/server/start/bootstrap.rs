@@ -2,7 +2,7 @@
 //!
 //! The node waits until the topology contains its configured location. If all nodes of the list are running, it also
 //! waits until the partitions have moved to the newest placement version. The planner makes both changes
-//! (`replication/membership/rebalance/places.rs`). It then waits until all replicas are complete, which requires every node: from
+//! (`membership/rebalance/places.rs`). It then waits until all replicas are complete, which requires every node: from
 //! the ready line on, the cluster survives the loss of one.
 //!
 //! Invariant: the wait is bounded, and no safety rule depends on it. `replacement.rs` decides when data is served.

@@ -57,7 +57,7 @@ pub(super) fn create_from_list(node: &Node) -> Result<Begun, NodeError> {
 }
 
 /// The members that found a cluster. All of them must begin with the same topology, so configured locations
-/// take effect with its first change (`replication/membership/rebalance/places.rs`), unless the node is the only one.
+/// take effect with its first change (`membership/rebalance/places.rs`), unless the node is the only one.
 fn initial_members(node: &Node, members: &Members) -> Vec<NodeInfo> {
     node.note_bootstrap();
     let mut nodes = members.nodes().to_vec();

@@ -1,7 +1,7 @@
 //! [`AdminRequest`], the type into which every admin command is parsed once, where it arrives.
 //!
 //! One row of the table below defines a command's variant, arguments, name and effect. Permissions
-//! (`frontend/access.rs`) and execution (`replication/commands.rs`) match on the type without a wildcard, so a new
+//! (`frontend/access.rs`) and execution (`operator.rs`) match on the type without a wildcard, so a new
 //! command does not compile until each has a rule for it.
 //!
 //! Invariant: [`AdminRequest::parse`], which parses the commands of clients, never returns a command between nodes.

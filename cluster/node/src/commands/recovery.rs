@@ -1,5 +1,5 @@
 //! The ways out after nodes have lost their data: a join at a lost node's address, `members.recover`, and the advice
-//! of `status` on which one applies. `replication/commands/recovery.rs` executes the first two.
+//! of `status` on which one applies. `operator/recovery.rs` executes the first two.
 //!
 //! Invariant: a node is treated as lost only if no node that replies is connected to it. The register is bypassed only
 //! if no majority of the metadata nodes can vote. A drive with incomplete replicas counts as having no data. Pure.

@@ -4,7 +4,7 @@ use annulus_cluster::Partitioning;
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 
-use crate::context::mesh::ShardMap;
+use crate::delivery::mesh::ShardMap;
 use crate::event_loop::ShardServer;
 
 impl<D: Disk, R: Runtime> ShardServer<D, R> {

@@ -7,11 +7,11 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::SpaceLevel;
 
 use crate::context::Context;
-use crate::context::peers::taken_by;
 use crate::health::abilities::{
     ANSWERS, Abilities, CAUGHT_UP, FAULTLESS, HAS_SPACE, TAKES_FORWARDS, TIMELY, TRUSTED, UNSTALLED,
 };
 use crate::health::{Fault, Faults};
+use crate::peers::taken_by;
 
 impl<D: Disk, R: Runtime> Context<D, R> {
     /// Whether a node, which may be this one, has all these abilities for a key. Without a token, a fault of any of its

@@ -8,7 +8,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::OperationFlags;
 
 use crate::context::Context;
-use crate::context::reply::ReadKey;
+use crate::delivery::reply::ReadKey;
 use crate::metadata::namespaces::{Mode, Namespace};
 use crate::metadata::upgrade::Feature;
 

@@ -13,13 +13,13 @@ use annulus_engine::model::{
 };
 use annulus_engine::shard::{Found, Merge, Outcome};
 
+use crate::accounting::sizes::Counted;
 use crate::commands::error::AdminError;
-use crate::context::answer::{Origin, PeerRequest};
 use crate::context::earlier_writes::KeyId;
-use crate::context::reply::{ReadKey, WriteError};
-use crate::context::sizes::Counted;
 use crate::context::view::ReplicaStatus;
 use crate::context::writes::WriteSample;
+use crate::delivery::answer::{Origin, PeerRequest};
+use crate::delivery::reply::{ReadKey, WriteError};
 use crate::metadata::namespaces::Mode;
 
 /// The result of a task. Only the reads and writes of the request path have variants, which need no allocation.

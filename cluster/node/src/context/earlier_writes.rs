@@ -2,7 +2,7 @@
 //!
 //! All requests of a connection for one key pass through one shard, but their coordinator changes with the speed and the
 //! disks of the replicas. The next coordinator has another clock, and may not have received the earlier write.
-//! `replication/requests/coordinator/order.rs` gives it what it lacks.
+//! `requests/coordinator/order.rs` gives it what it lacks.
 //!
 //! Invariant: the shard's clock is not below [`EarlierWrites::last`], and a write is recorded before it is answered.
 
@@ -15,7 +15,7 @@ use annulus_engine::runtime::Runtime;
 use smallvec::SmallVec;
 
 use crate::context::Context;
-use crate::context::links::Lane;
+use crate::peers::links::Lane;
 
 /// The status of a `ForwardDone` that answers no request. Its body is the timestamp of the sender's last write.
 pub(crate) const LAST_WRITE: u16 = 0xfffe;

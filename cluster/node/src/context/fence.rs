@@ -1,4 +1,4 @@
-//! The topology generations that this shard still accepts. `replication/replica/fence.rs` refuses the requests of older ones.
+//! The topology generations that this shard still accepts. `replica/fence.rs` refuses the requests of older ones.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

@@ -18,16 +18,16 @@ use annulus_net::wire::operation::{Get, Operation, WriteOptions};
 use annulus_net::wire::response::{Failure, ReadInfo};
 use annulus_net::wire::status::Status;
 
+use crate::accounting::timing::{Immediate, Label};
 use crate::context::admission::WaitStage;
-use crate::context::answer::Answer;
 use crate::context::done::{Done, Reader};
-use crate::context::reply::{
+use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
+use crate::context::{Context, TASKS_MAX};
+use crate::delivery::answer::Answer;
+use crate::delivery::reply::{
     ReadKey, Target, WriteError, client_message, context_after_write, context_of,
     deadline_overload, failure_of, sign, with_read_answer, with_record_of,
 };
-use crate::context::timing::{Immediate, Label};
-use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
-use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::{Mode, Namespace};
 use crate::metrics::Stage;
 

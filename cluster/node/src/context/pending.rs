@@ -10,7 +10,7 @@ use futures_channel::oneshot;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 
-use crate::context::answer::Origin;
+use crate::delivery::answer::Origin;
 
 /// Unanswered requests, each identified by a `T`. Dropping the set abandons them.
 pub(crate) struct PendingReplies<T>(FuturesUnordered<Tagged<T>>);

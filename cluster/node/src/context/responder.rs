@@ -10,7 +10,7 @@ use annulus_net::wire::response::Page;
 use crate::commands::error::AdminError;
 use crate::commands::redis::{ScriptRequest, SharedScript};
 use crate::context::Context;
-use crate::context::answer::{Answer, Origin, PeerRequest, RedisOperationId};
+use crate::delivery::answer::{Answer, Origin, PeerRequest, RedisOperationId};
 
 /// The value of a key as its clients see it.
 #[derive(Clone, Copy, Debug)]

@@ -1,5 +1,5 @@
 //! What decides whether this shard may serve data.
-//! `replication/requests/gate.rs` makes the decision.
+//! `requests/admission/gate.rs` makes the decision.
 //!
 //! Invariant: while `is_open` is set, nothing keeps any request from beginning, so a request checks only that field.
 //! Every change that may create an obstacle clears it.
@@ -15,8 +15,8 @@ use annulus_net::wire::operation::Operation;
 use annulus_net::wire::scan::{SINGLE_REPLICA, TOMBSTONES};
 
 use crate::context::Context;
-use crate::context::answer::Origin;
 use crate::context::pause::PauseDetector;
+use crate::delivery::answer::Origin;
 use crate::health::Outage;
 use crate::timeouts::ALONE_NANOS;
 
@@ -71,13 +71,13 @@ pub(crate) struct ServingState {
     pub(crate) schema_epoch_reported: u64,
     /// Writes that have waited through a pause are refused.
     pub(crate) pauses: Rc<PauseDetector>,
-    /// Since when `replication/replica/completion.rs` keeps replicas incomplete that have caught up.
+    /// Since when `replica/completion.rs` keeps replicas incomplete that have caught up.
     pub(crate) withheld_since: Cell<Option<Instant>>,
     /// The partitions of those replicas.
     pub(crate) withheld: crate::context::withheld::Withheld,
     /// Whether this shard replaces a lost one, and no other replica of some partition is intact.
     pub(crate) has_no_source: Cell<bool>,
-    /// Whether this shard may lack writes that it refused. Set by `replication/anti_entropy/missed_writes.rs`.
+    /// Whether this shard may lack writes that it refused. Set by `anti_entropy/missed_writes.rs`.
     pub(crate) is_behind: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The recent truncations of a shard. `replication/membership/truncation.rs` describes and
+//! The recent truncations of a shard. `membership/truncation.rs` describes and
 //! runs the protocol.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

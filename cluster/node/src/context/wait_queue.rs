@@ -14,10 +14,10 @@ use annulus_engine::model::{Instant, NamespaceId, Pieces};
 use annulus_net::server_connection::{Charge, MemoryBudget, Purpose};
 use annulus_net::wire::frame::Opcode;
 
-use crate::context::answer::Origin;
 use crate::context::earlier_writes::KeyId;
-use crate::context::reply::Target;
 use crate::context::serving::RequestKind;
+use crate::delivery::answer::Origin;
+use crate::delivery::reply::Target;
 use crate::timeouts::SWEEP_NANOS;
 
 /// Bytes of waiting requests at which no more are accepted. The account normally stops the clients much earlier.

@@ -9,7 +9,7 @@ use annulus_engine::model::Instant;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::Origin;
+use crate::delivery::answer::Origin;
 
 /// Gaps that stay in the queue even if they outnumber the requests.
 const GAPS_TOLERATED: usize = 1024;

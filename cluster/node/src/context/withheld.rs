@@ -1,5 +1,5 @@
 //! The partitions whose replica has caught up after the loss of its disk, and stays incomplete only because linearizable
-//! keys could revert. `replication/replica/completion.rs` decides that.
+//! keys could revert. `replica/completion.rs` decides that.
 //!
 //! Invariant: such a replica would be complete if no linearizable namespace shared the partition. It therefore counts for
 //! reads of all other namespaces.

@@ -9,8 +9,8 @@ use annulus_engine::log::Lsn;
 use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef};
 use annulus_engine::shard::{Applied, Mutation};
 
-use crate::context::answer::Origin;
-use crate::context::hedge_delay::HedgeDelay;
+use crate::delivery::answer::Origin;
+use crate::peers::hedge_delay::HedgeDelay;
 
 /// What waits for a write.
 #[derive(Debug)]

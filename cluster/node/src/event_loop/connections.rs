@@ -11,7 +11,7 @@ use annulus_net::server_connection::{Arrival, Received, Replies, ServerConnectio
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::request::Request;
 
-use crate::context::answer::ConnectionKey;
+use crate::delivery::answer::ConnectionKey;
 use crate::event_loop::ShardServer;
 use crate::frontend::native::connections::Connections;
 use crate::frontend::native::sessions::Session;

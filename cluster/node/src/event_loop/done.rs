@@ -12,21 +12,22 @@ use annulus_engine::shard::Outcome;
 use annulus_net::wire::response::ReadInfo;
 
 use crate::Replication;
+use crate::accounting::sizes;
+use crate::anti_entropy::streaming::StreamingResult;
 use crate::context::admission::WaitStage;
-use crate::context::answer::{Answer, PeerRequest};
 use crate::context::done::{Done, Reader, Service, ServiceResult};
-use crate::context::reply::{client_message, context_of, with_read_answer, with_record_of};
 use crate::context::responder::Responder;
 use crate::context::wait_queue::WaitReason;
-use crate::context::{Context, Watched, sizes};
+use crate::context::{Context, Watched};
+use crate::delivery::answer::{Answer, PeerRequest};
+use crate::delivery::reply::{client_message, context_of, with_read_answer, with_record_of};
 use crate::frontend::clients::Clients;
+use crate::membership::MembershipResult;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
-use crate::replication::anti_entropy::streaming::StreamingResult;
-use crate::replication::commands::CommandStep;
-use crate::replication::membership::MembershipResult;
-use crate::replication::requests::coordinator::scan::quorum::continue_page;
-use crate::replication::requests::feed::FeedResult;
+use crate::operator::CommandStep;
+use crate::requests::feed::FeedResult;
+use crate::requests::scan::quorum::continue_page;
 
 impl Done {
     /// Attributes the last wait of a replicated request to this shard's own part of it.

@@ -4,11 +4,11 @@ use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
-use crate::context::answer::Answer;
-use crate::context::mesh::{Message, Peers, overloaded};
 use crate::context::responder::Responder;
+use crate::delivery::answer::Answer;
+use crate::delivery::mesh::{Message, Peers, overloaded};
 use crate::frontend::clients::Clients;
-use crate::replication::membership::gossip::Gossip;
+use crate::membership::gossip::Gossip;
 
 /// Sends the queued messages to other shards. If an inbox is full, requests fail, and replies stay for the
 /// next loop iteration; the mesh wakes this shard when that inbox has room.

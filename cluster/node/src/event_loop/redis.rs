@@ -8,7 +8,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::address;
 
 use crate::commands::redis::RedisBehaviour;
-use crate::context::answer::ConnectionKey;
+use crate::delivery::answer::ConnectionKey;
 use crate::event_loop::ShardServer;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::cluster::{EarlierMaps, SeenAvailability, map_version};

@@ -29,10 +29,10 @@ use super::*;
 use crate::commands::NsOutcome;
 use crate::commands::change::SchemaChange;
 use crate::context::admin::{AdminJob, Recalled, Vote};
-use crate::context::answer::ConnectionKey;
-use crate::context::links::{Lane, LinkDown, NoLinks};
+use crate::delivery::answer::ConnectionKey;
 use crate::frontend::Verdict;
 use crate::metadata::compression::Compression;
+use crate::peers::links::{Lane, LinkDown, NoLinks};
 
 /// No connections: all requests come as messages.
 struct NoWires;

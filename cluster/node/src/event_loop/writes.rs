@@ -12,12 +12,12 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::Replication;
+use crate::accounting::trace::{Step, Trace};
 use crate::context::Context;
 use crate::context::admission::WaitStage;
-use crate::context::answer::Answer;
 use crate::context::responder::Responder;
-use crate::context::trace::{Step, Trace};
 use crate::context::writes::{Waiting, WriteOrigin};
+use crate::delivery::answer::Answer;
 use crate::frontend::clients::Clients;
 
 /// Answers the writes that have become visible.

@@ -12,14 +12,14 @@ use annulus_net::wire::operation::Operation;
 use annulus_net::wire::response::{Failure, Page};
 use annulus_net::wire::status::Status;
 
+use crate::accounting::timing::{TrackingId, error_of};
 use crate::commands::error::AdminError;
 use crate::commands::redis::{ScriptRequest, SharedScript};
 use crate::context::Context;
-use crate::context::answer::{
+use crate::context::responder::{Responder, StoredValue};
+use crate::delivery::answer::{
     Answer, ConnectionKey, Origin, PeerRequest, QueueNumber, RedisOperationId,
 };
-use crate::context::responder::{Responder, StoredValue};
-use crate::context::timing::{TrackingId, error_of};
 use crate::frontend::Wires;
 use crate::frontend::access::Action;
 use crate::frontend::audit::Port;

@@ -25,20 +25,20 @@ use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
 
 use crate::Replication;
+use crate::accounting::quotas::{Account, Demand};
+use crate::accounting::timing::Label;
 use crate::commands::error::AdminError;
 use crate::commands::{AdminRequest, ParseError};
 use crate::context::Context;
-use crate::context::answer::{Answer, Origin};
 use crate::context::done::Done;
-use crate::context::mesh::overloaded;
-use crate::context::quotas::{Account, Demand};
-use crate::context::reply::Target;
-use crate::context::timing::Label;
+use crate::delivery::answer::{Answer, Origin};
+use crate::delivery::mesh::overloaded;
+use crate::delivery::reply::Target;
 use crate::frontend::access::{self, Action, Denial};
 use crate::frontend::audit::{AuditedClient, PendingChange, Port, Rejection};
 use crate::frontend::native::connections::Connections;
 use crate::metrics::Stage;
-use crate::replication::requests::coordinator::scan::route_scan;
+use crate::requests::scan::route_scan;
 
 /// Counts a request, checks its permissions, and writes a refusal to the audit log.
 #[inline]

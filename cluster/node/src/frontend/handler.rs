@@ -17,11 +17,11 @@ use annulus_net::wire::response::{BatchResults, Failure};
 use annulus_net::wire::scan::{RANGE, Scan};
 use annulus_net::wire::status::Status;
 
+use crate::accounting::quotas::Demand;
 use crate::commands::{self, AdminRequest, ParseError, REDIS_CREATE};
-use crate::context::answer::{Answer, ConnectionKey, Origin};
-use crate::context::mesh::{FEED_QUERY, REDIS_CHANGE, REDIS_RELAY, with_operation};
-use crate::context::quotas::Demand;
-use crate::context::reply::Target;
+use crate::delivery::answer::{Answer, ConnectionKey, Origin};
+use crate::delivery::mesh::{FEED_QUERY, REDIS_CHANGE, REDIS_RELAY, with_operation};
+use crate::delivery::reply::Target;
 use crate::frontend::BATCH_RESULT_BYTES_MAX;
 use crate::frontend::access::{Action, readable_namespaces};
 use crate::frontend::audit::{AuditedClient, Port};
@@ -33,8 +33,8 @@ use crate::frontend::native::pages::{PageQuery, WaitingPage, request_page};
 use crate::frontend::native::work::{SessionWork, WaitingBatch};
 use crate::frontend::redis::lateness;
 use crate::frontend::redis::route::{receive_from_shard, relay_from_shard};
-use crate::replication::requests::coordinator::scan::start_scan;
-use crate::replication::requests::feed;
+use crate::requests::feed;
+use crate::requests::scan::start_scan;
 
 impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     /// Handles one request of a connection.

@@ -12,7 +12,7 @@ use annulus_engine::shard::Shard;
 use annulus_net::redis;
 use annulus_net::wire::peek;
 
-use crate::context::mesh::ShardMap;
+use crate::delivery::mesh::ShardMap;
 
 /// Most keys that are prefetched at once.
 const KEYS_MAX: usize = 1024;

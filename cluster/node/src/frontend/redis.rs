@@ -81,12 +81,12 @@ use annulus_net::wire::response::{Failure, ReadInfo};
 use annulus_net::wire::status::Status;
 
 use crate::Replication;
+use crate::accounting::quotas::Demand;
+use crate::accounting::timing::{Label, TrackingId};
 use crate::context::Context;
-use crate::context::answer::{Answer, ConnectionKey, Origin, REDIS_QUEUES, RedisOperationId};
-use crate::context::quotas::Demand;
-use crate::context::reply::Target;
 use crate::context::responder::Responder;
-use crate::context::timing::{Label, TrackingId};
+use crate::delivery::answer::{Answer, ConnectionKey, Origin, REDIS_QUEUES, RedisOperationId};
+use crate::delivery::reply::Target;
 use crate::frontend::Wires;
 use crate::frontend::access::{Action, Denial};
 use crate::frontend::audit::{AuditedClient, Port};

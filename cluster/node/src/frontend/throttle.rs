@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 use annulus_engine::model::Instant;
 
-use crate::context::answer::ConnectionKey;
+use crate::delivery::answer::ConnectionKey;
 
 /// What one refusal takes from the budget: a shard has 5,000 per second.
 const REFUSAL_NANOS: u64 = 200_000;

@@ -1,6 +1,6 @@
 //! The slot maps that Redis Cluster clients have read, and may therefore still use.
 //!
-//! Each node keeps this record, and merges those of the others into it (`replication/membership/live_nodes.rs`).
+//! Each node keeps this record, and merges those of the others into it (`membership/live_nodes.rs`).
 //!
 //! Invariant: merging is commutative and idempotent, so nodes that have merged the same records choose the same node to
 //! list keys. The record is bounded, and drops its oldest entries.

@@ -2,7 +2,7 @@
 //!
 //! A client joins the replies of several nodes, and a node can stop or return between them. The nodes then divide the keys
 //! differently, so the later replies would not complement the earlier ones. Each node therefore reports its part to all
-//! others before it replies (`replication/membership/live_nodes.rs`), and they group the parts into listings, in memory.
+//! others before it replies (`membership/live_nodes.rs`), and they group the parts into listings, in memory.
 //!
 //! Invariant: for [`OPEN_US_MAX`] after a part of an incomplete listing, the parts of any other division are rejected.
 

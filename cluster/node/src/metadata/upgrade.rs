@@ -4,11 +4,11 @@
 //! support. Formats that only the newer release can read, in messages or in shared files, are used from the
 //! *level* on that the members have agreed on. It is part of the register's value, with the namespaces;
 //! `annulus finalize` raises it when every member supports the new one, and so does the bootstrap of a new cluster
-//! (`replication/membership/rebalance/places.rs`). From then on a node that does not support it is refused: at its start,
+//! (`membership/rebalance/places.rs`). From then on a node that does not support it is refused: at its start,
 //! when it joins, and when it receives the new level.
 //!
 //! Invariant: the level never decreases, and is raised only to one that every member reports to support.
-//! Pure; the register applies it (`replication/commands.rs`).
+//! Pure; the register applies it (`operator.rs`).
 
 pub(crate) mod feature;
 

@@ -8,8 +8,8 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::wire::operation::Operation;
 use annulus_net::wire::response::Failure;
 
+use crate::accounting::quotas::Account;
 use crate::context::Context;
-use crate::context::quotas::Account;
 use crate::frontend::entry;
 
 /// The quotas that have admitted the operations of one batch so far.

@@ -6,8 +6,8 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::changes::ChangesRequest;
 
-use crate::context::answer::ConnectionKey;
-use crate::context::quotas::Demand;
+use crate::accounting::quotas::Demand;
+use crate::delivery::answer::ConnectionKey;
 use crate::frontend::access::Action;
 use crate::frontend::audit::Port;
 use crate::frontend::entry::{RequestHandler, account, admit, charge};

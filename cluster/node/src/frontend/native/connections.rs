@@ -16,8 +16,8 @@ use annulus_net::wire::response::{BatchResults, Failure};
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::answer::{ConnectionKey, Origin};
 use crate::context::memory::NO_MEMORY;
+use crate::delivery::answer::{ConnectionKey, Origin};
 use crate::frontend::Wires;
 use crate::frontend::access::Authenticator;
 use crate::frontend::native::in_order::OperationTiming;

@@ -15,10 +15,10 @@ use annulus_net::wire::operation::{Delete, Operation, Put};
 use annulus_net::wire::response::{BatchResults, Failure};
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::{Answer, ConnectionKey, Origin, QueueNumber};
-use crate::context::mesh::with_operation;
-use crate::context::reply::Target;
-use crate::context::timing::{Label, TrackingId};
+use crate::accounting::timing::{Label, TrackingId};
+use crate::delivery::answer::{Answer, ConnectionKey, Origin, QueueNumber};
+use crate::delivery::mesh::with_operation;
+use crate::delivery::reply::Target;
 use crate::frontend::Wires;
 use crate::frontend::entry::{RequestHandler, account};
 use crate::frontend::handler::refusal_of_batch_read;

@@ -23,7 +23,7 @@ use std::collections::VecDeque;
 use annulus_engine::model::{Instant, Pieces, Token};
 use annulus_net::wire::frame::Opcode;
 
-use crate::context::answer::{Origin, QueueNumber};
+use crate::delivery::answer::{Origin, QueueNumber};
 
 /// Bytes of held requests at which a connection stops receiving.
 const HELD_BYTES_MAX: usize = 8 << 20;

@@ -14,11 +14,11 @@ use annulus_net::server_connection::{Charge, Purpose, Replies, Ticket};
 use annulus_net::wire::changes::ChangesRequest;
 use annulus_net::wire::scan::Scan;
 
-use crate::context::answer::{ConnectionKey, Origin};
+use crate::delivery::answer::{ConnectionKey, Origin};
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::native::work::SessionWork;
 use crate::frontend::reply_memory::{Demand, ReplyKind, Turn};
-use crate::replication::requests::feed;
+use crate::requests::feed;
 
 /// A page is never limited to fewer bytes than this.
 const PAGE_SIZE_MIN: usize = 32 << 10;

@@ -6,7 +6,7 @@
 use annulus_net::server_connection::{MemoryBudget, ServerConnection, ServerInfo};
 
 use crate::context::admission::Activity;
-use crate::context::answer::ConnectionKey;
+use crate::delivery::answer::ConnectionKey;
 use crate::frontend::native::work::SessionWork;
 use crate::frontend::throttle::Streak;
 

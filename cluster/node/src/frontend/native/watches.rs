@@ -18,8 +18,8 @@ use annulus_net::server_connection::{Charge, ReadEstimate};
 
 use self::sources::Sources;
 use self::table::{KeyName, WatchTable};
-use crate::context::answer::ConnectionKey;
 use crate::context::pending::PendingReplies;
+use crate::delivery::answer::ConnectionKey;
 
 /// The state of a shard that has watches.
 pub(crate) struct Watches {

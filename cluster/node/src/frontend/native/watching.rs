@@ -16,10 +16,10 @@ use annulus_net::wire::operation::{Get, Operation};
 use annulus_net::wire::response::{Failure, ReadReply, decode_failure};
 use annulus_net::wire::status::{Class, Status};
 
-use crate::context::answer::{Answer, ConnectionKey, Origin};
 use crate::context::pending::TaggedReply;
-use crate::context::reply::Target;
 use crate::context::responder::Responder;
+use crate::delivery::answer::{Answer, ConnectionKey, Origin};
+use crate::delivery::reply::Target;
 use crate::frontend::Wires;
 use crate::frontend::access::Action;
 use crate::frontend::audit::Port;

@@ -21,11 +21,11 @@ use annulus_net::wire::hello::Node;
 use futures_channel::oneshot;
 use serde::{Deserialize, Serialize};
 
-use crate::context::answer::Origin;
 use crate::context::done::Done;
+use crate::delivery::answer::Origin;
 use crate::frontend::redis::RedisHandler;
+use crate::membership::live_nodes::{LiveNodes, exchanges_maps};
 use crate::metadata::map_readers::{Reader, SlotMap};
-use crate::replication::membership::live_nodes::{LiveNodes, exchanges_maps};
 
 pub(super) const SLOTS: usize = 16_384;
 /// The pause after a failed request for the [`EarlierMaps`].

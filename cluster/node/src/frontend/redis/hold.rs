@@ -12,7 +12,8 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::redis::request::OwnedArguments;
 use futures_channel::oneshot;
 
-use crate::context::answer::Origin;
+use crate::delivery::answer::Origin;
+use crate::forward::Route;
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::redis::change::Change;
 use crate::frontend::redis::key_command::{HOLD, KeyCommand};
@@ -20,7 +21,6 @@ use crate::frontend::redis::message;
 use crate::frontend::redis::transfer::HOLD_NANOS_MAX;
 use crate::health::abilities::{PRESENT, TAKES_FORWARDS};
 use crate::metadata::upgrade::Feature;
-use crate::replication::forward::Route;
 
 pub(super) fn new(namespace: NamespaceId, key: &[u8], nanos: u64) -> Change {
     let mut arguments = OwnedArguments::default();

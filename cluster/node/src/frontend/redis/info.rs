@@ -1,7 +1,7 @@
 //! The replies to INFO and LATENCY, and the totals of the node that INFO shows.
 //!
 //! Invariant: INFO reads no keys and waits for no other shard. Each shard adds its own figures to the totals at most ten
-//! times a second, and the key counts are the estimates of `context/sizes.rs`.
+//! times a second, and the key counts are the estimates of `accounting/sizes.rs`.
 
 use std::fmt::Write as _;
 use std::sync::Arc;

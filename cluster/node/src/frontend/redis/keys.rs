@@ -12,7 +12,7 @@ use annulus_net::redis::request::{Arguments, OwnedArguments};
 use annulus_net::redis::table::{Command, Verb};
 use annulus_net::wire::fields::{OperationFlags, Ttl};
 
-use crate::context::answer::{ConnectionKey, RedisOperationId};
+use crate::delivery::answer::{ConnectionKey, RedisOperationId};
 use crate::frontend::redis::change::{BlindSet, Change};
 use crate::frontend::redis::operation::get;
 use crate::frontend::redis::permissions::authorize_read;

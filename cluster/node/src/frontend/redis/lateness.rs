@@ -7,8 +7,8 @@ use annulus_engine::model::Instant;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::RedisOperationId;
 use crate::context::pause::{PauseDetector, WAS_PAUSED};
+use crate::delivery::answer::RedisOperationId;
 
 /// The answer to a late write.
 pub(crate) fn refusal() -> Failure<'static> {

@@ -24,15 +24,15 @@ use annulus_engine::model::crc;
 use annulus_engine::runtime::Runtime;
 use serde::{Deserialize, Serialize};
 
-use crate::context::answer::Origin;
 use crate::context::done::Done;
+use crate::delivery::answer::Origin;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::cluster::{Share, live_nodes, tag_of};
+use crate::membership::live_nodes::exchanges_maps;
 use crate::metadata::map_readers::{
     MapReads, Reader, SUPERSEDED_US_MAX, SlotMap, checksum, library_id,
 };
 use crate::metadata::open_listings::ListingPart;
-use crate::replication::membership::live_nodes::exchanges_maps;
 
 /// The keys that a node lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,8 +9,8 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::answer::ConnectionKey;
 use crate::context::memory::NO_MEMORY;
+use crate::delivery::answer::ConnectionKey;
 use crate::frontend::Wires;
 use crate::frontend::native::connections::Connections;
 use crate::frontend::redis::session::RedisSession;

@@ -1,6 +1,6 @@
 //! A Redis write on its way to the shard or node that queues the changes of its key.
 //!
-//! It is the body of a forwarded request with the opcode [`REDIS_CHANGE`](crate::context::mesh::REDIS_CHANGE). The
+//! It is the body of a forwarded request with the opcode [`REDIS_CHANGE`](crate::delivery::mesh::REDIS_CHANGE). The
 //! response is `OK` with the replies in the Redis protocol, or a failure. The body of the `OK` for a single SET has no
 //! meaning. Nodes of earlier releases respond `UNSUPPORTED` and do nothing.
 //!
@@ -23,7 +23,7 @@ use annulus_net::redis::request::OwnedArguments;
 use annulus_net::wire::codec::{Malformed, Reader, Write, size_u32};
 use annulus_net::wire::fields::{Ttl, Version};
 
-use crate::context::timing::Label;
+use crate::accounting::timing::Label;
 use crate::frontend::redis::change::{BlindSet, Change, Framing};
 use crate::frontend::redis::key_command::KeyCommand;
 

@@ -13,8 +13,8 @@ use annulus_net::wire::response::{self, Failure};
 use annulus_net::wire::status::{Class, Status};
 
 use crate::context::Context;
-use crate::context::answer::Answer;
 use crate::context::idempotency::InternalWriter;
+use crate::delivery::answer::Answer;
 use crate::frontend::redis::ttl;
 use crate::metadata::namespaces::Mode;
 use crate::metadata::upgrade::Feature;

@@ -11,7 +11,7 @@ use std::ops::Range;
 use annulus_engine::model::Instant;
 use annulus_net::server_connection::{MemoryBudget, ReadEstimate};
 
-use crate::context::spare::SpareBuffers;
+use crate::delivery::spare::SpareBuffers;
 use crate::frontend::reply_memory::{ReplyMemory, Usage};
 
 /// The memory account of a connection's unsent replies, and the keys of its unfinished GETs.

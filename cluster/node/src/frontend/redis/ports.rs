@@ -12,11 +12,11 @@ use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 
 use crate::Replication;
-use crate::context::answer::Origin;
 use crate::context::done::Done;
+use crate::delivery::answer::Origin;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::cluster::{MapVersion, map_version};
-use crate::replication::commands::redis_options;
+use crate::operator::redis_options;
 use crate::timeouts::OPTIONS_NANOS;
 
 /// How long the replies are reused while the map stays the same, in nanoseconds.

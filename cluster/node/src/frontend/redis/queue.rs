@@ -32,10 +32,10 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::answer::{Answer, Origin, REDIS_QUEUES, RedisOperationId};
 use crate::context::idempotency::InternalWriter;
 use crate::context::pause::WAS_PAUSED;
-use crate::context::reply::Target;
+use crate::delivery::answer::{Answer, Origin, REDIS_QUEUES, RedisOperationId};
+use crate::delivery::reply::Target;
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::redis::change::{Change, ReplyContext, entry_of, version_of};
 use crate::frontend::redis::operation::{

@@ -15,9 +15,9 @@ use annulus_net::redis::table::{COMMANDS, Class, Command, Verb};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
+use crate::accounting::quotas::{Account, Demand};
 use crate::context::Context;
-use crate::context::answer::ConnectionKey;
-use crate::context::quotas::{Account, Demand};
+use crate::delivery::answer::ConnectionKey;
 use crate::frontend::access::{self, Action};
 use crate::frontend::entry;
 use crate::frontend::redis::key_command::EVAL_WITHOUT_GROWTH;

@@ -26,12 +26,13 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::Replication;
+use crate::accounting::timing::Label;
 use crate::context::Context;
-use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
 use crate::context::idempotency::InternalWriter;
-use crate::context::mesh::{REDIS_CHANGE, REDIS_RELAY, overloaded};
-use crate::context::reply::Target;
-use crate::context::timing::Label;
+use crate::delivery::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
+use crate::delivery::mesh::{REDIS_CHANGE, REDIS_RELAY, overloaded};
+use crate::delivery::reply::Target;
+use crate::forward::Route;
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::redis::change::{BlindSet, Change};
 use crate::frontend::redis::message::{self, RedisWrite};
@@ -41,7 +42,6 @@ use crate::frontend::redis::{RedisConnections, input};
 use crate::health::abilities::TAKES_REDIS_CHANGES;
 use crate::metadata::upgrade::Feature;
 use crate::metrics::Stage;
-use crate::replication::forward::Route;
 
 /// Limits of a change that is forwarded to another node, so that it fits into a message. The limit in bytes applies to
 /// its reply too.

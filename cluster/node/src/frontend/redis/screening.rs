@@ -6,7 +6,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::request::Arguments;
 
-use crate::context::answer::ConnectionKey;
+use crate::delivery::answer::ConnectionKey;
 use crate::frontend::Wires;
 use crate::frontend::redis::redirect::{Detour, MapUser};
 use crate::frontend::redis::session::RedisSession;

@@ -23,12 +23,12 @@ use futures_util::stream::FuturesUnordered;
 
 use crate::Replication;
 use crate::commands::redis::{REDIS_SCRIPTS, ScriptRequest, SharedScript};
-use crate::context::answer::Origin;
 use crate::context::done::Done;
+use crate::delivery::answer::Origin;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::script::Digest;
 use crate::frontend::redis::script::cache::{self, RedisScripts, ShardScripts};
-use crate::replication::commands::redis_options::send_to_live_nodes;
+use crate::operator::redis_options::send_to_live_nodes;
 
 /// Longest wait for the other nodes, in nanoseconds.
 const SHARING_NANOS: u64 = 1_000_000_000;

@@ -14,10 +14,10 @@ use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
 use annulus_net::redis::table::{COMMANDS, Verb};
 
+use crate::accounting::timing::{Immediate, Label};
 use crate::commands::redis::ScriptRequest;
 use crate::context::Context;
-use crate::context::answer::ConnectionKey;
-use crate::context::timing::{Immediate, Label};
+use crate::delivery::answer::ConnectionKey;
 use crate::frontend::access::{self, Action};
 use crate::frontend::audit::{AuditedClient, Port, Subject};
 use crate::frontend::redis::change::{Change, ReplyContext};

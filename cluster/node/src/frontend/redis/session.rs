@@ -21,7 +21,7 @@ use annulus_net::redis::reply::Reply;
 use annulus_net::server_connection::{Caller, MemoryBudget, User};
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::{Answer, RedisOperationId};
+use crate::delivery::answer::{Answer, RedisOperationId};
 use crate::frontend::redis::change::{Change, REPLY_BYTES_MAX, ReplyContext};
 use crate::frontend::redis::cluster::MapVersion;
 use crate::frontend::redis::error_code::ErrorCode;

@@ -15,8 +15,8 @@ use annulus_net::wire::operation::{Get, Operation};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::{Answer, ConnectionKey, RedisOperationId};
-use crate::context::reply::Target;
+use crate::delivery::answer::{Answer, ConnectionKey, RedisOperationId};
+use crate::delivery::reply::Target;
 use crate::frontend::redis::change::{BlindSet, Change, ReplyContext, returns_data};
 use crate::frontend::redis::operation::get;
 use crate::frontend::redis::permissions::authorize_read;

@@ -1,7 +1,7 @@
 //! Finds the client of a slow request for SLOWLOG, so that fast requests need not carry it.
 
-use crate::context::answer::Origin;
-use crate::context::timing::{ClientLabel, Timings};
+use crate::accounting::timing::{ClientLabel, Timings};
+use crate::delivery::answer::Origin;
 use crate::frontend::native::connections::Connections;
 use crate::frontend::redis::change::Change;
 use crate::frontend::redis::step::Step;

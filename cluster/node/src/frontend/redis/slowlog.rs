@@ -12,9 +12,9 @@ use annulus_net::redis::request::Arguments;
 use annulus_net::server_connection::User;
 
 use crate::commands::{AdminRequest, NewestRequest, SLOW_ROWS_MAX, SlowQuery};
-use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::context::{Context, TaskOwner};
+use crate::delivery::answer::Origin;
 use crate::frontend::access::readable_namespaces;
 
 /// The entries that GET returns without a count, as in Redis.

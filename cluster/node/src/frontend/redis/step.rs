@@ -14,7 +14,7 @@ use annulus_net::wire::status::Status;
 
 use crate::commands::AdminRequest;
 use crate::commands::redis::ScriptRequest;
-use crate::context::answer::Answer;
+use crate::delivery::answer::Answer;
 use crate::frontend::redis::change::{
     BlindSet, Change, DISCARDED, Framing, ReplyContext, entry_of, returns_data, version_of,
 };

@@ -11,7 +11,7 @@ use annulus_net::redis::request::{Arguments, OwnedArguments};
 use annulus_net::redis::table::{Class, Verb};
 use annulus_net::wire::fields::Version;
 
-use crate::context::timing::Timings;
+use crate::accounting::timing::Timings;
 use crate::frontend::redis::check_key;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::key_command::KeyCommand;

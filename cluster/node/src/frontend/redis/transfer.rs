@@ -21,8 +21,8 @@ use annulus_net::wire::operation::{Get, Operation};
 use annulus_net::wire::response::ValueRef;
 
 use crate::context::Context;
-use crate::context::answer::Answer;
 use crate::context::idempotency::InternalWriter;
+use crate::delivery::answer::Answer;
 use crate::frontend::redis::operation::{
     Expected, UNEXPECTED, Write, condition_level, error_of, get, idempotency_key, is_exact,
 };

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use annulus_engine::model::{NamespaceId, Token, crc};
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::{ConnectionKey, Origin, RedisOperationId};
+use crate::delivery::answer::{ConnectionKey, Origin, RedisOperationId};
 use crate::frontend::redis::script;
 
 /// Whose turn a script uses.

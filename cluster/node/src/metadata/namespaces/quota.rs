@@ -1,4 +1,4 @@
-//! The quota of a namespace: its limits, and how they change. `context/quotas.rs` enforces them.
+//! The quota of a namespace: its limits, and how they change. `accounting/quotas.rs` enforces them.
 //!
 //! Invariant: the schema stores a quota only for a namespace that exists, and only if it limits something.
 

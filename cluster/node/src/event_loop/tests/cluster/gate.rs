@@ -11,7 +11,7 @@ use super::*;
 use crate::health::Outage;
 use crate::metadata::namespaces::Mode;
 use crate::metadata::upgrade::LEVELS;
-use crate::replication::requests::gate::Obstacle;
+use crate::requests::admission::gate::Obstacle;
 
 const PLAIN: OperationFlags = OperationFlags(0);
 

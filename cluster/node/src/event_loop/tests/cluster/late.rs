@@ -4,9 +4,9 @@ use annulus_net::client_connection::{ClientConnection, Event};
 use annulus_net::wire::hello::{FEATURE_DEADLINE, Hello};
 
 use super::*;
+use crate::forward::timed::TIMED;
 use crate::health::{Fault as NodeFault, Faults};
 use crate::metadata::upgrade::Feature;
-use crate::replication::forward::timed::TIMED;
 
 const PLAIN: OperationFlags = OperationFlags(0);
 const CONNECTION: ConnectionKey = ConnectionKey(1);

@@ -4,9 +4,9 @@ use annulus_cluster::coordinator::PeerStatus;
 
 use super::gate::running;
 use super::*;
-use crate::context::peers::PeerEvent::{self, LinkDown, LinkUp, StopAnnounced};
 use crate::health::abilities::*;
 use crate::health::{Fault, Faults};
+use crate::peers::PeerEvent::{self, LinkDown, LinkUp, StopAnnounced};
 
 const NODE: NodeId = NodeId(2);
 

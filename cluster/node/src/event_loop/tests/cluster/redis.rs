@@ -3,7 +3,7 @@
 use annulus_net::wire::operation::Delete;
 
 use super::*;
-use crate::context::mesh::REDIS_CHANGE;
+use crate::delivery::mesh::REDIS_CHANGE;
 use crate::frontend::redis::script::Digest;
 use crate::metadata::upgrade::Feature;
 

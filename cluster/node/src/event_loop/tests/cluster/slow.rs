@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::commands::{SlowQuery, SlowReply};
-use crate::context::mesh::REDIS_RELAY;
+use crate::delivery::mesh::REDIS_RELAY;
 use crate::frontend::redis::route::encoded_incr;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::ShardMetrics;

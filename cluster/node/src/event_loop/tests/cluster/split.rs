@@ -17,7 +17,7 @@ fn cluster_awaiting_splits() -> (Cluster, String, Vec<NodeId>) {
     let mut others = replicas_of(&key);
     others.retain(|node| *node != NodeId(1));
     for node in &others {
-        server.cx.network.peers.note(now, *node, crate::context::peers::PeerEvent::SplitAwaited);
+        server.cx.network.peers.note(now, *node, crate::peers::PeerEvent::SplitAwaited);
     }
     cluster.nodes[0].inbox.clear();
     cluster.isolated.extend(others.iter().map(|node| node.0));

@@ -263,8 +263,8 @@ fn paused_node_delays_requests_briefly_and_suspect_not_at_all() {
 
 #[test]
 fn slow_truncation_on_a_node_fails_no_client_write() {
-    use crate::context::answer::RedisOperationId;
-    use crate::context::reply::Target;
+    use crate::delivery::answer::RedisOperationId;
+    use crate::delivery::reply::Target;
     let mut cluster = cluster(namespaces::Mode::Lww);
     let (old, runtime) = (id_at(&cluster, 3), cluster.executor.runtime());
     cluster.begin_admin(1, &truncate());

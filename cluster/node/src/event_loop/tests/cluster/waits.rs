@@ -8,12 +8,12 @@ use futures_channel::oneshot;
 use super::gate::{encode, message_of, restart_first_node, running, scan_of};
 use super::*;
 use crate::context::TASKS_MAX;
-use crate::context::answer::RedisOperationId;
 use crate::context::done::ServiceResult;
-use crate::context::reply::Target;
 use crate::context::wait_queue::WaitReason;
+use crate::delivery::answer::RedisOperationId;
+use crate::delivery::reply::Target;
+use crate::membership::MembershipResult;
 use crate::metadata::namespaces::Quota;
-use crate::replication::membership::MembershipResult;
 
 const PLAIN: OperationFlags = OperationFlags(0);
 const DEFAULT: NamespaceId = NamespaceId(0);

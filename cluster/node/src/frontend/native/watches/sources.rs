@@ -24,10 +24,10 @@ use super::table::{Cause, WatchTable};
 use crate::Replication;
 use crate::context::Context;
 use crate::context::pending::{PendingReplies, TaggedReply};
+use crate::forward::Route;
 use crate::health::abilities::STORES_PROMPTLY;
-use crate::replication::forward::Route;
-use crate::replication::requests::feed::Feeds;
-use crate::replication::requests::feed::query::{ChangedTokens, Extent, FeedQuery};
+use crate::requests::feed::Feeds;
+use crate::requests::feed::query::{ChangedTokens, Extent, FeedQuery};
 use crate::timeouts::{REPLY_NANOS, SWEEP_NANOS, WATCH_POLL_NANOS};
 
 /// Most polls of a shard that wait at their sources, and most polls under way.

@@ -16,7 +16,7 @@ use annulus_engine::model::{Instant, NamespaceId, Token, TokenRange};
 use annulus_net::server_connection::Ticket;
 use annulus_net::wire::fields::Version;
 
-use crate::context::answer::{ConnectionKey, Origin};
+use crate::delivery::answer::{ConnectionKey, Origin};
 use crate::timeouts::{WATCH_POLL_NANOS, WATCH_REREAD_MS};
 
 /// The memory of a waiter, and of a key apart from its bytes, including their shares of the trees.

@@ -15,8 +15,8 @@ use annulus_net::wire::fields::Version;
 
 use super::{BATCH_REPLY_BYTES, BATCH_WORK_BYTES, ChangeQueues, InFlight, Queue, Queued};
 use crate::context::Context;
-use crate::context::answer::RedisOperationId;
 use crate::context::responder::StoredValue;
+use crate::delivery::answer::RedisOperationId;
 use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::script;
 use crate::frontend::redis::ttl::StartedTtl;

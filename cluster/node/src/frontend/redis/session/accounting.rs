@@ -7,7 +7,7 @@
 use annulus_engine::model::{Instant, Token};
 use annulus_net::server_connection::{MemoryBudget, Purpose};
 
-use crate::context::answer::RedisOperationId;
+use crate::delivery::answer::RedisOperationId;
 use crate::frontend::redis::change::{BlindSet, REPLY_BYTES_MAX};
 use crate::frontend::redis::input::{self, InputMemory, Obstacle};
 use crate::frontend::redis::session::{Access, Reading, RedisSession, WRITTEN_BYTES_MAX};

@@ -1,0 +1,458 @@
+//! Lets the writes of one loop iteration share their messages, if this replica and one other make their majority.
+//!
+//! ```text
+//! first write (leader)   -> an operation
+//! later ones (followers) -> ballot drawn and promised here; record built when the own one is read, perhaps from disk
+//! end of the iteration   -> KeyPrepares -> KeyPromises -> the own log, KeyAccepts -> WriteDone -> reply
+//!                                       -> anything else that decides: an operation, with a new ballot
+//! ```
+//! A [`BatchProposer`] makes the decisions. This file admits followers and passes replies on, and `advance.rs` acts.
+//!
+//! Invariant: a follower is the first in the queue of its key, and its version ends as a record or as a void.
+
+mod advance;
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::{Basis, PeerShard};
+use annulus_cluster::internal::{
+    BatchProposer, BatchedWrite, ClockRange, WriteSet, may_batch, positions, starts_too_early,
+};
+use annulus_cluster::linearizable::{Contents, Expect, Goal, value};
+use annulus_cluster::message::batch::{KeyPromises, REQUESTS_MAX};
+use annulus_cluster::message::{KeyResult, PeerMessage, WriteResult};
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{
+    Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, Value, WallMicros,
+};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::{Found, Probe};
+use annulus_net::wire::fields::OperationFlags;
+use annulus_net::wire::status::Status;
+
+use crate::accounting::timing::{Follower, Label};
+use crate::context::done::Reader;
+use crate::context::{Context, Network, TASKS_MAX};
+use crate::delivery::answer::{Origin, Sender};
+use crate::delivery::reply::Target;
+use crate::metadata::upgrade::Feature;
+use crate::metrics::Stage;
+use crate::peers::links::Lane;
+use crate::replica::{Replica, basis, voting};
+use crate::requests::batching::{BATCH_BYTES_MAX, FOLLOWER_BYTES_MAX, OPEN_MAX, Spares};
+use crate::requests::linearizable::operation::Write;
+use crate::requests::linearizable::{Begun, Keys, Resend, Slot};
+
+/// Bytes of the header of a value that remembers only its own idempotency key.
+const HEADER_WITH_ID_SIZE: usize = 17;
+
+#[derive(Debug)]
+struct FollowingWrite {
+    /// `None` once the write has left the batch.
+    follower: Option<Follower>,
+    /// Its place in the queue of its key.
+    place: Slot,
+    goal: Goal,
+    write: Write,
+    kind: Kind,
+    expiry_ms: u64,
+    /// In the batch's `bytes`. The stored value begins at `header`, and ends with the client's value.
+    key: Range<usize>,
+    header: usize,
+    value: Range<usize>,
+}
+
+#[inline]
+fn record<'a>(
+    write: &BatchedWrite<FollowingWrite>,
+    route: &Route,
+    bytes: &'a [u8],
+) -> RecordRef<'a> {
+    let FollowingWrite { kind, expiry_ms, ref key, header, ref value, .. } = write.payload;
+    let (key, value) = (&bytes[key.clone()], Value::Whole(&bytes[header..value.end]));
+    let (token, namespace, (timestamp, dot)) = (write.token, route.namespace, write.version);
+    RecordRef { token, namespace, incarnation: 0, kind, dot, timestamp, expiry_ms, key, value }
+}
+
+/// What the writes of a batch have in common.
+#[derive(Clone, Copy, Debug, Default)]
+struct Route {
+    namespace: NamespaceId,
+    epoch: u32,
+    /// The other replicas. `None` if it does not exist or is not connected.
+    peers: [Option<PeerShard>; 2],
+}
+
+#[derive(Debug, Default)]
+struct Batch {
+    proposer: BatchProposer<FollowingWrite>,
+    route: Route,
+    /// From before the reads of all own records.
+    basis: Option<Basis>,
+    began: Instant,
+    bytes: Vec<u8>,
+    /// The writes that start a TTL, and the earliest of those starts.
+    new_ttls: Option<(WriteSet, WallMicros)>,
+}
+
+impl Batch {
+    /// To be called before each promise. Only an operation can start a TTL at another time than that of the own clock.
+    #[inline]
+    fn note_clock(&mut self, clock: ClockRange) {
+        if let Some((writes, _)) = self.new_ttls.filter(|it| starts_too_early(it.1, clock.latest)) {
+            self.proposer.withdraw(writes);
+        }
+    }
+
+    /// Builds the record of a write on the own record. `header` is scratch space.
+    #[inline]
+    fn build(&mut self, at: usize, own: &mut Contents, header: &mut Vec<u8>) {
+        let goal = self.proposer.writes[at].payload.goal;
+        let Some(memory) = self.proposer.take_own(at, &goal, own) else { return };
+        let BatchedWrite { version, payload, .. } = &mut self.proposer.writes[at];
+        let empty = payload.write.is_put.then_some(&[][..]);
+        (payload.kind, payload.expiry_ms) =
+            value::store_into(empty, payload.write.expiry.at_ms, *version, memory, header);
+        if header.len() > payload.value.start - payload.key.end {
+            let start = self.bytes.len() + header.len();
+            self.bytes.resize(start, 0);
+            self.bytes.extend_from_within(payload.value.clone());
+            payload.value = start..self.bytes.len();
+        }
+        payload.header = payload.value.start - header.len();
+        self.bytes[payload.header..payload.value.start].copy_from_slice(header);
+    }
+
+    /// Of the writes that have not left, only the first is timed. The others get its stages.
+    fn timed(&self, writes: WriteSet) -> Option<&Origin> {
+        Some(&self.proposer.writes[positions(writes).next()?].payload.follower.as_ref()?.origin)
+    }
+
+    fn label(&self, at: usize) -> Label {
+        let write = &self.proposer.writes[at].payload;
+        label(write.write, self.route.namespace, &self.bytes[write.key.clone()])
+    }
+}
+
+fn label(write: Write, namespace: NamespaceId, key: &[u8]) -> Label {
+    Label::new(if write.is_put { "put" } else { "delete" }, namespace, key)
+}
+
+/// The batches of writes of a shard.
+#[derive(Debug, Default)]
+pub(super) struct WriteBatches {
+    /// A write of this loop iteration is an operation. Later writes may follow it.
+    has_leader: bool,
+    /// No further write joins a batch in this loop iteration.
+    is_closed: bool,
+    open: Vec<Batch>,
+    /// In the order of their IDs.
+    sent: VecDeque<Batch>,
+    spares: Spares<Batch>,
+    followers: usize,
+    /// When a batch may next have something to do.
+    due: Option<Instant>,
+    /// Scratch space.
+    buffer: Vec<u8>,
+    tokens: Vec<Token>,
+}
+
+impl WriteBatches {
+    /// The number of writes in all batches.
+    #[inline]
+    pub(super) fn followers(&self) -> usize {
+        self.followers
+    }
+
+    #[inline]
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        self.due
+    }
+
+    /// A write has begun as an operation.
+    #[inline]
+    pub(super) fn lead<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) {
+        self.has_leader = cx.schema.has(Feature::Batches);
+    }
+
+    /// The origin of the timed write of the batch that owns this ID.
+    pub(super) fn origin_of(&self, id: u64) -> Option<&Origin> {
+        let batch = &self.sent[self.find(id)?.0];
+        batch.timed(batch.proposer.remaining())
+    }
+
+    /// The index of the batch that owns an ID, and the [position](BatchProposer::position) of the ID.
+    #[inline]
+    fn find(&self, id: u64) -> Option<(usize, usize)> {
+        let index = self.sent.partition_point(|batch| batch.proposer.id <= id).checked_sub(1)?;
+        Some((index, self.sent[index].proposer.position(id)?))
+    }
+
+    /// The same for a reply, on which the batch acts at the end of the loop iteration.
+    #[inline]
+    fn find_for_reply(&mut self, now: Instant, id: u64) -> Option<(&mut Batch, usize)> {
+        let (index, at) = self.find(id)?;
+        self.due = Some(now);
+        Some((&mut self.sent[index], at))
+    }
+
+    /// A replica is about to promise a ballot of the batch that owns this ID.
+    pub(super) fn note_clock(&mut self, id: u64, clock: ClockRange) {
+        if let Some((index, _)) = self.find(id) {
+            self.sent[index].note_clock(clock);
+        }
+    }
+
+    /// A replica has replied to one request for a promise.
+    pub(super) fn handle_reply<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        from: NodeId,
+        id: u64,
+        ballot: Timestamp,
+        result: &KeyResult<'_>,
+    ) {
+        let Some((batch, at)) = self.find_for_reply(cx.now, id) else { return };
+        let is_overruled = batch.proposer.handle_reply(from, at, ballot, result);
+        if let KeyResult::Conflict(seen) = result {
+            // A timestamp too far ahead is passed when this clock has reached it.
+            let _ = cx.store.clock_observe(*seen, cx.wall);
+            cx.metrics.borrow_mut().counters.cas_conflicts += u64::from(is_overruled);
+        }
+    }
+
+    /// A replica has accepted or refused proposals. Returns the proposal to send again, if the replica is busy.
+    pub(super) fn accepted(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        id: u64,
+        result: WriteResult,
+    ) -> Option<Resend> {
+        let (batch, at) = self.find_for_reply(now, id)?;
+        // Only a write with an idempotency key is certain to recognize its proposal in another round.
+        if matches!(result, WriteResult::Refused(it, _) if it == Status::CONDITION_FALSE.0)
+            && batch
+                .proposer
+                .writes
+                .get(at)
+                .is_some_and(|it| matches!(it.payload.goal, Goal::Write(_, Some(_))))
+        {
+            batch.proposer.abandon(at);
+        }
+        Some(Resend::new(now, id, from, batch.proposer.accepted(from, at, result)?))
+    }
+
+    /// Sends a proposal again, if it still lacks the vote of the replica.
+    pub(super) fn resend(&mut self, network: &mut Network, id: u64, to: NodeId) {
+        let Some((index, at)) = self.find(id) else { return };
+        let Batch { proposer, route, bytes, .. } = &mut self.sent[index];
+        if let Some(write @ &BatchedWrite { until: Some(until), .. }) =
+            proposer.awaited_from(to, at)
+            && let Some(peer) = route.peers.into_iter().flatten().find(|it| it.node == to)
+        {
+            let (epoch, record) = (route.epoch, record(write, route, bytes));
+            let message = PeerMessage::KeyAccept { id, epoch, until, record };
+            network.post(peer, Lane::Foreground, &message);
+        }
+    }
+
+    /// A node cannot be reached or has restarted.
+    pub(super) fn replica_lost(&mut self, now: Instant, node: NodeId) {
+        for Batch { proposer, route, .. } in self.open.iter_mut().chain(&mut self.sent) {
+            route.peers = route.peers.map(|peer| peer.filter(|it| it.node != node));
+            proposer.replica_lost(node);
+            self.due = Some(now);
+        }
+    }
+
+    /// The older writes that are not proposed leave their batches.
+    pub(super) fn withdraw_begun_before(&mut self, time: Instant) {
+        for batch in self.sent.iter_mut().filter(|it| it.began < time) {
+            batch.proposer.withdraw(WriteSet::MAX);
+            self.due = Some(time);
+        }
+    }
+
+    /// The index of an open batch that a write may join, which may be a new one.
+    #[inline]
+    fn find_open<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        token: Token,
+        namespace: NamespaceId,
+    ) -> Option<usize> {
+        let (topology, partition) =
+            (&cx.network.topology, token.partition(cx.map.partition_bits()));
+        let (own, epoch) = (topology.own(), topology.generation());
+        let mut others = topology.replicas(partition).iter().filter(|node| **node != own);
+        let mut next_peer = || cx.network.peer_shard(*others.next()?, partition);
+        let peers = [next_peer(), next_peer()];
+        if others.next().is_some()
+            || topology.other_replicas(partition).is_some()
+            || voting::check(cx, epoch, token).is_err()
+        {
+            return None;
+        }
+        let found = self.open.iter().rposition(|Batch { route, proposer, bytes, .. }| {
+            (route.namespace, route.epoch) == (namespace, epoch)
+                && (route.peers == peers || route.peers == [peers[1], peers[0]])
+                && proposer.writes.len() < REQUESTS_MAX
+                && bytes.len() < BATCH_BYTES_MAX
+        });
+        found.or_else(|| self.open(cx, Route { namespace, epoch, peers }))
+    }
+
+    fn open<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, route: Route) -> Option<usize> {
+        if self.open.len() == OPEN_MAX
+            || route.peers == [None; 2]
+            || cx.network.peers.is_splitting()
+            || voting::must_sync(cx)
+            || cx.served_namespace(cx.network.topology.own(), route.namespace).is_none()
+            || cx.pauses().has_interrupted(cx.now, cx.now)
+        {
+            return None;
+        }
+        let mut batch = self.spares.take();
+        (batch.route, batch.began, batch.new_ttls) = (route, cx.now, None);
+        batch.bytes.clear();
+        batch.proposer.reset(cx.network.topology.own(), route.peers.map(|it| Some(it?.node)));
+        self.open.push(batch);
+        self.due = Some(cx.now);
+        Some(self.open.len() - 1)
+    }
+}
+
+impl Keys {
+    /// A replica has promised ballots of a batch.
+    pub(crate) fn promised<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        sender: Sender,
+        reply: &KeyPromises,
+    ) {
+        let from = sender.from.node;
+        if let Some((batch, 0)) = self.write_batches.find_for_reply(cx.now, reply.id) {
+            cx.timings.waited(batch.timed(batch.proposer.remaining()), from);
+            batch.note_clock(cx.clock_of_promise(sender.clock));
+            batch.proposer.promised(from, reply.promised);
+        }
+    }
+
+    /// The own record of a write was read from disk, or `None` if that has failed.
+    pub(crate) fn batched_write_read<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        id: u64,
+        found: Option<&Found>,
+    ) {
+        let WriteBatches { open, sent, buffer, due, .. } = &mut self.write_batches;
+        let mut all = open.iter_mut().chain(sent.iter_mut().rev());
+        let Some((at, batch)) = all.find_map(|it| Some((it.proposer.position(id)?, it))) else {
+            return;
+        };
+        *due = Some(cx.now);
+        cx.timings.waited(batch.timed(batch.proposer.remaining()), Stage::Disk);
+        let is_valid =
+            found.is_some_and(|it| self.contents.read(Timestamp::ZERO, it.record().as_ref()));
+        if is_valid && may_batch(&batch.proposer.writes[at].payload.goal, &self.contents) {
+            batch.build(at, &mut self.contents, buffer);
+        } else {
+            batch.proposer.withdraw(1 << at);
+        }
+    }
+
+    /// Adds a write to a batch and takes its target, unless the write needs an operation of its own.
+    #[inline]
+    pub(super) fn follow_write<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        replica: &Replica,
+        target: &mut Option<Target<'_, '_>>,
+        deadline: Instant,
+        begun: &Begun<'_>,
+        flags: OperationFlags,
+    ) -> Option<()> {
+        let Begun { token, namespace, key, ref goal, .. } = *begun;
+        if !self.write_batches.has_leader
+            || self.write_batches.is_closed
+            || begun.needed > 0
+            || flags.has(OperationFlags::TRACE)
+            || flags.has(OperationFlags::ADD)
+// A write that leaves its batch keeps no flags.
+|| (flags.has(OperationFlags::REPEATED) && matches!(goal, Goal::Write(Expect::Absent, _)))
+            || key.len() + begun.value.len() > FOLLOWER_BYTES_MAX
+            || deadline <= cx.now
+            || self.queues.contains(token)
+            || (begun.write?.expiry.ttl_ms > 0 && cx.expiry_view().is_clock_unchecked)
+            // A reserved key needs only one round.
+            || self.recent.remove_unless_reserved(token, Timestamp::new(cx.wall, 0))
+        {
+            return None;
+        }
+        let (write, index) = (begun.write?, self.write_batches.find_open(cx, token, namespace)?);
+        let read = |it: Option<RecordRef<'_>>| self.contents.read(Timestamp::ZERO, it.as_ref());
+        if cx.store.is_settling_in(token, namespace) {
+            return None;
+        }
+        let pending = match cx.store.probe(token, namespace, key, read) {
+            Probe::Done(true) if may_batch(goal, &self.contents) => None,
+            Probe::Pending(read) if cx.tasks.len() < TASKS_MAX => Some(read),
+            Probe::Done(_) | Probe::Pending(_) => return None,
+        };
+        let version = cx.store.reserve_version(token, cx.wall).ok()?;
+        let mut promises = self.promises.borrow_mut();
+        if !matches!(cx.store.ceiling_above(version.0, cx.wall), Ok(None))
+            || promises.prepare(token, version.0, cx.network.topology.own()).is_err()
+            || !promises.grant(token, version.0)
+        {
+            cx.store.void_reserved(token, version);
+            // The next write would probably fail too, and each void costs a log record.
+            self.write_batches.is_closed = true;
+            return None;
+        }
+        let WriteBatches { open, buffer, followers, .. } = &mut self.write_batches;
+        let Batch { proposer, bytes, basis, new_ttls, .. } = &mut open[index];
+        let target = target.take().expect("the write has not begun");
+        let mut follower = cx.timings.defer_follower(target, || label(write, namespace, key));
+        if proposer.writes.is_empty() {
+            proposer.id = self.operations.skip_ids(2 * REQUESTS_MAX as u64);
+            *basis = basis::take(cx, &replica.tracking);
+            cx.timings.track_like(None, &mut follower, label(write, namespace, key));
+        }
+        bytes.extend_from_slice(key);
+        let key = bytes.len() - key.len()..bytes.len();
+        // The usual header fits before the value.
+        let room = if matches!(goal, Goal::Write(_, Some(_))) {
+            HEADER_WITH_ID_SIZE
+        } else {
+            value::PLAIN_HEADER.len()
+        };
+        bytes.resize(key.end + room, 0);
+        begun.value.copy_to(bytes);
+        let value = key.end + room..bytes.len();
+        let (place, follower, goal) = (self.queues.hold(token), Some(follower), *goal);
+        let (kind, expiry_ms, header) = (Kind::Delete, 0, value.start);
+        let payload =
+            FollowingWrite { follower, place, goal, write, kind, expiry_ms, key, header, value };
+        let at = proposer.push(token, version, deadline, payload);
+        if let Some(start) = write.expiry.start() {
+            let (writes, earliest) = new_ttls.unwrap_or((0, start));
+            *new_ttls = Some((writes | 1 << at, earliest.min(start)));
+        }
+        match pending {
+            None => open[index].build(at, &mut self.contents, buffer),
+            Some(mut read) => {
+                // If the condition is false, an operation reads the key again.
+                if !matches!(goal, Goal::Write(Expect::Always, _)) {
+                    read.keep_in_cache();
+                }
+                cx.tasks.read(&cx.store, read, Reader::BatchedWrite(proposer.id + at as u64));
+            }
+        }
+        *followers += 1;
+        Some(())
+    }
+}

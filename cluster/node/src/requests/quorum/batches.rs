@@ -1,0 +1,224 @@
+//! Lets the `lww` requests of one loop iteration share an operation if they need the same replies of the same nodes.
+//!
+//! ```text
+//! first request (leader) -> plan, operation -> the batch is open
+//! later ones (followers) -> `writes.rs`: appended here, added to the leader's message
+//!                           `reads.rs`:  read here, added to a list of keys
+//! end of the iteration   -> the batch is closed and sent
+//! ```
+//! A lone request is a leader without followers, so nothing waits for a batch to fill.
+//!
+//! Invariant: a follower would have had the same plan as its leader: the same replicas, fallback replicas, shards on
+//! those nodes, requirement and topology generation. A batch is closed before any of its messages is sent.
+
+mod reads;
+mod writes;
+
+use annulus_cluster::NodeId;
+use annulus_cluster::coordinator::{OpId, Requirement, Scope};
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Instant, NamespaceId, PartitionId};
+use annulus_engine::runtime::Runtime;
+use annulus_net::wire::fields::{Condition, Level, OperationFlags};
+use annulus_net::wire::frame::Opcode;
+use annulus_net::wire::operation::{Delete, Operation as Request, Put};
+use smallvec::SmallVec;
+
+use crate::Replication;
+use crate::context::Context;
+use crate::delivery::reply::Target;
+use crate::metadata::namespaces::{Mode, Namespace};
+use crate::metadata::upgrade::Feature;
+use crate::requests::batching::{BATCH_BYTES_MAX, OPEN_MAX, Spares};
+use crate::requests::coordinator::{PlacedRequest, Quorums};
+use crate::requests::local_reads::ReadingBatches;
+
+pub(super) use self::reads::ReadFollowers;
+pub(crate) use self::writes::WriteFollowers;
+
+/// A follower's deadline differs from its leader's by at most the time left divided by this.
+const DEADLINE_DIVISOR: u64 = 64;
+
+/// What the requests of a batch have in common, apart from their nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct BatchKind {
+    namespace: NamespaceId,
+    epoch: u32,
+    opcode: Opcode,
+    levels: [Level; 3],
+    flags: OperationFlags,
+    hops: u8,
+}
+
+impl BatchKind {
+    /// `None` if the request always runs alone.
+    #[inline]
+    fn of(request: &Request<'_>, epoch: u32, hops: u8) -> Option<BatchKind> {
+        let (levels, flags) = match request {
+            Request::Get(get) if get.max_staleness_ms > 0 => return None,
+            Request::Get(get) => ([get.level, get.primary, Level::Default], get.flags),
+            Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) => {
+                if options.condition != Condition::Always {
+                    return None;
+                }
+                ([options.level, options.primary, options.durable], options.flags)
+            }
+        };
+        let (namespace, opcode) = (request.namespace(), request.opcode());
+        let kind = BatchKind { namespace, epoch, opcode, levels, flags, hops };
+        (!flags.has(OperationFlags::TRACE)).then_some(kind)
+    }
+}
+
+/// An operation that followers may join.
+#[derive(Clone, Debug)]
+struct OpenBatch {
+    op: OpId,
+    kind: BatchKind,
+    /// Of the leader, like `deadline`.
+    partition: PartitionId,
+    deadline: Instant,
+    requirement: Requirement,
+    replicas: SmallVec<[NodeId; 6]>,
+    fallbacks: SmallVec<[NodeId; 16]>,
+    requests: usize,
+    bytes: usize,
+}
+
+/// The open batches of a shard.
+#[derive(Debug, Default)]
+pub(crate) struct Batches {
+    open: Vec<OpenBatch>,
+    /// The numbers of shards that other nodes have had, apart from this node's number.
+    shard_counts: Vec<u32>,
+    pub(super) reading: ReadingBatches<Box<ReadFollowers>>,
+    spare_reads: Spares<Box<ReadFollowers>>,
+    spare_writes: Spares<Box<WriteFollowers>>,
+}
+
+impl Batches {
+    /// No further request joins the present batches.
+    #[inline]
+    pub(crate) fn close(&mut self) {
+        self.open.clear();
+    }
+
+    /// Another node has this many shards, and this node has a different number.
+    pub(crate) fn note_shard_count(&mut self, count: u32) {
+        self.close();
+        if !self.shard_counts.contains(&count) {
+            self.shard_counts.push(count);
+        }
+    }
+
+    /// Lets later requests join the operation that this request has begun, if it is of a kind that allows that.
+    #[inline]
+    pub(crate) fn open<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        op: OpId,
+        deadline: Instant,
+        placed: &PlacedRequest<'_>,
+        quorums: &Quorums<'_>,
+    ) {
+        let PlacedRequest { request, namespace, topology, partition, scope, hops, .. } = *placed;
+        let Some(kind) = BatchKind::of(request, topology.generation(), hops) else { return };
+        if !cx.schema.has(Feature::Batches)
+            || namespace.mode != Mode::Lww
+            || scope != Scope::All
+            || topology.other_replicas(partition).is_some()
+            || !quorums.replicas.contains(&topology.own())
+        {
+            return;
+        }
+        if self.open.len() == OPEN_MAX {
+            self.open.remove(0);
+        }
+        self.open.push(OpenBatch {
+            op,
+            kind,
+            partition,
+            deadline,
+            requirement: quorums.requirement,
+            replicas: SmallVec::from_slice(quorums.replicas),
+            fallbacks: SmallVec::from_slice(quorums.fallbacks),
+            requests: 1,
+            bytes: 0,
+        });
+    }
+}
+
+impl Replication {
+    /// Adds a request to an open batch, or refuses it as it would be refused alone. Returns the target if the request
+    /// needs an operation of its own.
+    #[inline(never)]
+    pub(crate) fn join_batch<'r, 's, D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        target: Target<'r, 's>,
+        deadline: Instant,
+        hops: u8,
+        request: &Request<'_>,
+        namespace: &Namespace,
+    ) -> Option<Target<'r, 's>> {
+        if self.operations.batches.open.is_empty() {
+            return Some(target);
+        }
+        let partition = request.token().partition(cx.map.partition_bits());
+        let Some(at) = self.find_batch(cx, deadline, hops, request, partition) else {
+            return Some(target);
+        };
+        match request {
+            Request::Get(get) if !cx.lacks_data_of(partition, get.namespace) => {
+                self.operations.follow_read(cx, &self.replica, at, target, deadline, get);
+                None
+            }
+            Request::Put(_) | Request::Delete(_)
+                if self.has_data_for(cx, request, namespace, partition) =>
+            {
+                self.operations.follow_write(cx, at, target, deadline, request)
+            }
+            _ => Some(target),
+        }
+    }
+
+    /// The index of an open batch that has the request's plan, and room for the request.
+    #[inline]
+    fn find_batch<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        deadline: Instant,
+        hops: u8,
+        request: &Request<'_>,
+        partition: PartitionId,
+    ) -> Option<usize> {
+        let topology = &cx.network.topology;
+        let kind = BatchKind::of(request, topology.generation(), hops)?;
+        if topology.other_replicas(partition).is_some() {
+            return None;
+        }
+        let (replicas, partitioning) = (topology.replicas(partition), topology.partitioning());
+        let tolerance_nanos = deadline.nanos_since(cx.now) / DEADLINE_DIVISOR;
+        let Replication { operations, fallbacks, .. } = self;
+        let Batches { open, shard_counts, .. } = &operations.batches;
+        let at = open.iter().rposition(|batch| {
+            let is_same_shard = |count: &u32| {
+                partitioning.shard_of(partition, *count)
+                    == partitioning.shard_of(batch.partition, *count)
+            };
+            batch.kind == kind
+                && batch.replicas.len() == replicas.len()
+                && replicas.iter().all(|node| batch.replicas.iter().any(|it| it == node))
+                && batch.deadline.0.abs_diff(deadline.0) <= tolerance_nanos
+                && shard_counts.iter().all(is_same_shard)
+                && (batch.fallbacks.is_empty()
+                    || batch.fallbacks[..] == *fallbacks.of(topology, partition, Scope::All))
+        })?;
+        let batch = &open[at];
+        let has_room = batch.requests < annulus_cluster::message::batch::REQUESTS_MAX
+            && batch.bytes < BATCH_BYTES_MAX
+            && operations.coordinator.has_room_in(cx.health(), cx.now, batch.op)
+            && !operations.would_miss_deadline(cx, deadline);
+        has_room.then_some(at)
+    }
+}

@@ -83,7 +83,7 @@ pub use crate::frontend::redis::extended::{EXTENDED_COMMANDS, ExtendedCommand};
 
 /// The state of a shard's replication services. `event_loop/services.rs` drives them.
 struct Replication {
-    operations: requests::quorum::Operations,
+    quorums: requests::quorum::Quorums,
     forwards: forward::Forwards,
     own_faults: requests::admission::own_faults::OwnFaults,
     replica: replica::Replica,
@@ -99,7 +99,7 @@ struct Replication {
     rebuild: anti_entropy::streaming::rebuild::Rebuild,
     gossip: membership::gossip::Gossip,
     registers: membership::consensus::Registers,
-    keys: requests::linearizable::Keys,
+    paxos: requests::linearizable::Paxos,
     moves: membership::rebalance::moves::Moves,
     grace: membership::rebalance::grace::GraceExtender,
     absent: membership::rebalance::absent::Absent,

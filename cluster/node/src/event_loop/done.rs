@@ -33,14 +33,14 @@ impl Done {
     /// Attributes the last wait of a replicated request to this shard's own part of it.
     #[inline]
     fn time_wait<D: Disk, R: Runtime>(&self, cx: &Context<D, R>, replication: &Replication) {
-        let Replication { operations, keys, .. } = replication;
+        let Replication { quorums, paxos, .. } = replication;
         match self {
             Done::Read(Reader::Coordinator { op, .. }, _) => {
-                cx.timings.waited(operations.origin_of(*op), Stage::Disk)
+                cx.timings.waited(quorums.origin_of(*op), Stage::Disk)
             }
             Done::Read(Reader::Peer { request, .. }, _) => cx.timings.finish_replica_read(*request),
             Done::Read(Reader::Proposer(read), _) if read.from.is_none() => {
-                cx.timings.waited(keys.origin_of(read.id), Stage::Disk)
+                cx.timings.waited(paxos.origin_of(read.id), Stage::Disk)
             }
             _ => {}
         }
@@ -125,24 +125,24 @@ impl Done {
                 replication.replica.read_done(cx, request, want, status, &base, found);
             }
             Done::OwnWrite { own, outcome, record } => {
-                replication.operations.own_write_done(cx, &own, outcome, record, clients);
+                replication.quorums.own_write_done(cx, &own, outcome, record, clients);
             }
             Done::Read(Reader::Coordinator { op, status, base }, found) => {
-                replication.operations.own_read_done(cx, op, status, &base, found);
+                replication.quorums.own_read_done(cx, op, status, &base, found);
             }
             Done::Read(Reader::Follower { batch, at }, found) => {
                 replication.follower_read(cx, batch, at, found.as_ref().ok())
             }
-            Done::Read(Reader::Proposer(query), found) => replication.keys.read_done(
+            Done::Read(Reader::Proposer(query), found) => replication.paxos.read_done(
                 cx,
                 &replication.replica,
                 query,
                 found.as_ref().map(|it| it.record()),
             ),
             Done::Read(Reader::BatchedWrite(id), found) => {
-                replication.keys.batched_write_read(cx, id, found.as_ref().ok())
+                replication.paxos.batched_write_read(cx, id, found.as_ref().ok())
             }
-            Done::Paxos(io) => io.finish(cx, &mut replication.keys, &replication.replica),
+            Done::Paxos(io) => io.finish(cx, &mut replication.paxos, &replication.replica),
             Done::Service(service, result) => deliver(cx, replication, clients, service, result),
         }
     }

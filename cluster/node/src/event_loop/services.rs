@@ -68,8 +68,8 @@ use crate::replica::{Replica, succession};
 use crate::requests::admission::early::EarlyRequests;
 use crate::requests::admission::own_faults::OwnFaults;
 use crate::requests::feed::{self, Feeds};
-use crate::requests::linearizable::Keys;
-use crate::requests::quorum::Operations;
+use crate::requests::linearizable::Paxos;
+use crate::requests::quorum::Quorums;
 use crate::timeouts::{BACKGROUND_PAUSE_NANOS, WINDOW_REUSE_NANOS};
 
 /// Forgets gaps of partitions that other shards of the node own: no peer would ever close them, and this
@@ -94,7 +94,7 @@ impl Replication {
         let first_id = first_id(options.life);
         let registers = Registers::new(&options, cluster, map);
         let coordinator = InFlight::new(own, CoordinatorOptions::default(), first_id);
-        let keys = Keys::new(options.topology.partition_bits(), floor, first_id);
+        let paxos = Paxos::new(options.topology.partition_bits(), floor, first_id);
         let gossip = Gossip::new(&options.topology, clock, options.life, map.own(), now);
         let moves = Moves::new(options.rules, now);
         let mut tracking = Tracking::new(
@@ -105,7 +105,7 @@ impl Replication {
         );
         tracking.set_epoch(options.topology.generation());
         Replication {
-            operations: Operations::new(coordinator),
+            quorums: Quorums::new(coordinator),
             forwards: Forwards::default(),
             own_faults: OwnFaults::default(),
             heartbeats: None,
@@ -126,7 +126,7 @@ impl Replication {
             rebuild: Rebuild::new(now),
             gossip,
             registers,
-            keys,
+            paxos,
             feeds: Feeds::new(floor, now),
             anti_entropy: AntiEntropy::new(now),
             missed_writes: MissedWrites::default(),
@@ -147,14 +147,14 @@ impl Replication {
 
     /// When the next loop iteration is due without an event.
     pub(crate) fn next_timeout(&mut self) -> Instant {
-        let operations = self.operations.next_timeout();
+        let quorums = self.quorums.next_timeout();
         let forwards = self.forwards.next_timeout();
         let registers = self.registers.next_timeout();
-        let keys = self.keys.next_timeout();
-        let relays = self.operations.relays.next_timeout();
+        let paxos = self.paxos.next_timeout();
+        let relays = self.quorums.relays.next_timeout();
         let requests =
-            operations.into_iter().chain(forwards).chain(relays).chain(self.early.next_timeout());
-        let soonest = requests.chain(registers).chain(keys).chain(self.feeds.next_timeout()).min();
+            quorums.into_iter().chain(forwards).chain(relays).chain(self.early.next_timeout());
+        let soonest = requests.chain(registers).chain(paxos).chain(self.feeds.next_timeout()).min();
         let background = self.background_timeout();
         soonest.map_or(background, |at| at.min(background))
     }
@@ -186,16 +186,16 @@ impl Replication {
     }
 
     pub(crate) fn late_records(&self) -> LateRecords {
-        self.keys.late()
+        self.paxos.late()
     }
 
     /// Whether no request waits for another node.
     pub(crate) fn is_idle(&self) -> bool {
         self.forwards.is_empty()
             && self.early.is_empty()
-            && self.operations.is_empty()
+            && self.quorums.is_empty()
             && self.registers.is_idle()
-            && self.keys.is_idle()
+            && self.paxos.is_idle()
             && self.feeds.is_idle()
     }
 
@@ -207,7 +207,7 @@ impl Replication {
         self.sequences.reopen(cx);
         self.restart_tracking(cx, None);
         self.replica.hints.count(cx, &self.replica.tracking);
-        self.keys.forget_promises(cx);
+        self.paxos.forget_promises(cx);
         // The reopened shard's clock lacks the timestamps of forwarded writes.
         let last_write = std::mem::take(&mut cx.earlier_writes.last);
         cx.note_write(last_write);
@@ -281,7 +281,7 @@ impl Replication {
         let generation = cx.schema.map().map_or(before.generation(), |map| map.generation);
         let is_new =
             *before.placement_groups() != placement_groups || generation != before.generation();
-        if is_new && split_shard(cx, |more| self.keys.split(more), self.boot_epoch.1) {
+        if is_new && split_shard(cx, |more| self.paxos.split(more), self.boot_epoch.1) {
             let (bits, nodes) = (before.partition_bits(), before.nodes().to_vec());
             let topology = match cx.schema.map() {
                 Some(map) => before.follow(map, placement_groups, cx.services.known_rings()),
@@ -376,9 +376,9 @@ impl Replication {
         worked |= self.forwards.end_forwards_to_lost(cx, clients);
         worked |= !self.early.is_empty() && self.retry_early(cx, clients);
         worked |= !cx.queue.is_empty() && self.resume_requests(cx, clients);
-        self.operations.own_writes.withdraw_stalled(cx);
-        worked |= self.operations.act(cx, &mut self.replica, clients);
-        worked |= self.keys.turn(cx, &self.replica, &mut self.forwards, clients);
+        self.quorums.own_writes.withdraw_stalled(cx);
+        worked |= self.quorums.act(cx, &mut self.replica, clients);
+        worked |= self.paxos.turn(cx, &self.replica, &mut self.forwards, clients);
         worked |= self.registers.turn(cx);
         worked |= feed::turn(self, cx, clients);
         let handover_step = Handovers::turn(self, cx);
@@ -432,9 +432,9 @@ impl Replication {
         self.rebuild.record_losses(cx, &mut self.registers);
         self.sequences.turn(cx, &self.replica.tracking);
         self.settings.turn(cx);
-        let has_requests = !self.operations.is_empty() || !self.keys.is_idle();
+        let has_requests = !self.quorums.is_empty() || !self.paxos.is_idle();
         self.own_faults.check(cx, has_requests);
-        self.grace.turn(cx, |epoch| self.operations.has_older(epoch), &mut self.forwards);
+        self.grace.turn(cx, |epoch| self.quorums.has_older(epoch), &mut self.forwards);
         if self
             .moves
             .confirm_map(cx, |node, generation| !self.settings.has_reached(node, generation))

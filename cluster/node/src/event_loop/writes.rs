@@ -53,8 +53,8 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
         let Some(origin) = origin else { continue };
         let request = match &origin {
             WriteOrigin::Request(origin) => Some(origin),
-            WriteOrigin::Operation(op) => replication.operations.origin_of(*op),
-            WriteOrigin::Proposal(id) => replication.keys.origin_of(*id),
+            WriteOrigin::Operation(op) => replication.quorums.origin_of(*op),
+            WriteOrigin::Proposal(id) => replication.paxos.origin_of(*id),
         };
         cx.timings.logged(request, began, not_before, count);
         // Writes that other nodes coordinate are counted there, those that this shard coordinates when they
@@ -118,9 +118,9 @@ fn answer_write<D: Disk, R: Runtime>(
 ) {
     match origin {
         WriteOrigin::Request(origin) => clients.answer(cx, origin, answer),
-        WriteOrigin::Operation(op) => replication.operations.own_part_done(cx, op, answer),
+        WriteOrigin::Operation(op) => replication.quorums.own_part_done(cx, op, answer),
         WriteOrigin::Proposal(id) => {
-            replication.keys.logged(cx, id, !matches!(answer, Answer::Failure(_)));
+            replication.paxos.logged(cx, id, !matches!(answer, Answer::Failure(_)));
         }
     }
 }

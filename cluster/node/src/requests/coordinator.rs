@@ -51,7 +51,7 @@ use crate::requests::linearizable::{derived, single};
 
 /// The nodes that a request is sent to, and how many of them must reply.
 #[derive(Clone, Copy)]
-pub(crate) struct Quorums<'a> {
+pub(crate) struct QuorumPlan<'a> {
     pub(super) requirement: Requirement,
     /// The replicas that `requirement` applies to.
     pub(super) replicas: &'a [NodeId],
@@ -303,7 +303,7 @@ impl Replication {
         }
 
         // 2. Skip the plan on a single node, or share that of an open batch.
-        let has_room = self.operations.has_local_room(cx, request, namespace.mode, deadline);
+        let has_room = self.quorums.has_local_room(cx, request, namespace.mode, deadline);
         let target = match namespace.mode {
             _ if !has_room || obstacle.is_some() => Some(target),
             Mode::Lww if is_single(cx, request) => {
@@ -312,7 +312,7 @@ impl Replication {
             }
             Mode::Lww => self.join_batch(cx, target, deadline, hops, request, namespace),
             Mode::Linearizable if is_single(cx, request) => {
-                single::execute(&mut self.keys, cx, target, deadline, request)
+                single::execute(&mut self.paxos, cx, target, deadline, request)
             }
             Mode::Linearizable | Mode::Siblings => Some(target),
         };
@@ -366,16 +366,16 @@ impl Replication {
             }
             Ok(Plan::Here) if !has_room => return Err(Blocked::no_room(target)),
             Ok(Plan::Here) if namespace.mode == Mode::Linearizable => {
-                let Replication { operations, keys, replica, .. } = self;
-                if operations.would_miss_deadline(cx, deadline)
-                    || !keys.has_room(cx.health(), request)
+                let Replication { quorums, paxos, replica, .. } = self;
+                if quorums.would_miss_deadline(cx, deadline)
+                    || !paxos.has_room(cx.health(), request)
                 {
                     return Err(Blocked::no_room(target));
                 }
                 if routing::awaits_proposer(cx, placed) {
                     return Err(Blocked(target.defer(), WaitReason::Proposer));
                 }
-                keys.propose(cx, replica, target, deadline, request, namespace, replicas);
+                paxos.propose(cx, replica, target, deadline, request, namespace, replicas);
             }
             Ok(Plan::Here) => return self.run_on_quorums(cx, target, deadline, placed),
         }
@@ -453,7 +453,7 @@ impl Replication {
             }
         }
         let (own, data_centres) = (topology.own(), sets.others().len());
-        let quorums = Quorums {
+        let plan = QuorumPlan {
             requirement,
             replicas: sets.first(),
             others: &others,
@@ -462,8 +462,8 @@ impl Replication {
         };
         let write = match cx.resolve_operation(request) {
             Ok(ResolvedOperation::Read(get)) => {
-                let set = ReadSet::of_get(cx, namespace, &quorums, get.token);
-                let quorums = set.as_ref().map_or(quorums, |set| set.restrict(quorums));
+                let set = ReadSet::of_get(cx, namespace, &plan, get.token);
+                let plan = set.as_ref().map_or(plan, |set| set.restrict(plan));
                 let alone = requirement.needed() <= 1
                     && others.is_empty()
                     && replicas.contains(&own)
@@ -476,11 +476,10 @@ impl Replication {
                     cx.get(target, deadline, get, self.as_of(cx, get.token));
                     return Ok(());
                 }
-                let Replication { operations, replica, .. } = self;
-                let leader =
-                    operations.read_replicas(cx, replica, target, deadline, get, quorums)?;
+                let Replication { quorums, replica, .. } = self;
+                let leader = quorums.read_replicas(cx, replica, target, deadline, get, plan)?;
                 if let Some(op) = leader.filter(|_| set.is_none() && !alone) {
-                    operations.batches.open(cx, op, deadline, placed, &quorums);
+                    quorums.batches.open(cx, op, deadline, placed, &plan);
                 }
                 return Ok(());
             }
@@ -496,13 +495,13 @@ impl Replication {
             Err(failure) => return refuse(cx, target, failure),
         };
         let mutation = Mutation { context: context.as_ref(), ..mutation };
-        let (operations, replica) = (&mut self.operations, &mut self.replica);
+        let (quorums, replica) = (&mut self.quorums, &mut self.replica);
         let flags = write.options.flags;
         let leader =
-            operations.write_replicas(cx, replica, target, deadline, &mutation, quorums, flags)?;
+            quorums.write_replicas(cx, replica, target, deadline, &mutation, plan, flags)?;
         // A relay carries one record.
         if let Some(op) = leader.filter(|_| !replicas.iter().any(|it| cx.health().is_far(*it))) {
-            operations.batches.open(cx, op, deadline, placed, &quorums);
+            quorums.batches.open(cx, op, deadline, placed, &plan);
         }
         Ok(())
     }

@@ -445,7 +445,7 @@ fn is_linearizable<D: Disk, R: Runtime>(cx: &Context<D, R>, namespace: Namespace
 
 /// Begins an encoded [`FeedQuery`] of another shard or node.
 pub(crate) fn serve_query<D: Disk, R: Runtime>(
-    Replication { feeds, keys, replica, .. }: &mut Replication,
+    Replication { feeds, paxos, replica, .. }: &mut Replication,
     cx: &mut Context<D, R>,
     origin: Origin,
     deadline: Instant,
@@ -462,7 +462,7 @@ pub(crate) fn serve_query<D: Disk, R: Runtime>(
         }
         FeedQuery::Repair(RecordId { token, stored, key }) => {
             let query = ChosenQuery { namespace, token, key: &key, ballot: stored.0 };
-            keys.find_chosen(cx, replica, query, deadline, origin);
+            paxos.find_chosen(cx, replica, query, deadline, origin);
         }
         FeedQuery::Tokens { after, wait_ms } => {
             let until = cx.now.after_nanos(u64::from(wait_ms.min(CHANGE_WAIT_MS_MAX)) * 1_000_000);

@@ -123,7 +123,7 @@ impl Replication {
                     return Some(wait_nanos(message));
                 }
                 let (request, is_busy) =
-                    (PeerRequest { from, id }, |it| self.keys.has_proposals(it));
+                    (PeerRequest { from, id }, |it| self.paxos.has_proposals(it));
                 if let Some(put) = clients.receive_redis_write(cx, request, deadline, body, is_busy)
                 {
                     // The sender has not counted it as load, and has not chosen among the replicas as a coordinator does.

@@ -155,7 +155,7 @@ impl<'a> Begun<'a> {
 }
 
 /// The proposer and acceptor state of a shard.
-pub(crate) struct Keys {
+pub(crate) struct Paxos {
     promises: Rc<RefCell<Promises>>,
     held: HeldAccepts,
     wanted: Rc<RefCell<RepairQueue>>,
@@ -186,10 +186,10 @@ pub(crate) struct Keys {
     appended: Vec<Waiting>,
 }
 
-impl Keys {
+impl Paxos {
     /// For a shard that opens. Its ids differ from those of earlier starts.
-    pub(crate) fn new(partition_bits: u32, floor: Timestamp, first_id: u64) -> Keys {
-        Keys {
+    pub(crate) fn new(partition_bits: u32, floor: Timestamp, first_id: u64) -> Paxos {
+        Paxos {
             promises: Rc::new(RefCell::new(Promises::new(partition_bits, floor))),
             held: HeldAccepts::default(),
             wanted: Rc::default(),
@@ -543,24 +543,24 @@ impl PaxosIo {
     pub(crate) fn finish<D: Disk, R: Runtime>(
         self,
         cx: &mut Context<D, R>,
-        keys: &mut Keys,
+        paxos: &mut Paxos,
         replica: &Replica,
     ) {
         match self {
             Self::KeyRead(query, found) => {
                 if query.from.is_none() {
-                    cx.timings.waited(keys.origin_of(query.id), Stage::Disk);
+                    cx.timings.waited(paxos.origin_of(query.id), Stage::Disk);
                 }
                 let found = found.as_ref().map(|it| it.as_ref().map(Record::as_ref));
-                keys.read_done(cx, replica, query, found);
+                paxos.read_done(cx, replica, query, found);
             }
             Self::KeyBalloted { id, version, is_drawn } => {
-                cx.timings.waited(keys.origin_of(id), Stage::LogSync);
-                keys.balloted(id, version, is_drawn);
+                cx.timings.waited(paxos.origin_of(id), Stage::LogSync);
+                paxos.balloted(id, version, is_drawn);
             }
             Self::ProposalSynced { id, ballot, is_synced } => {
-                cx.timings.waited(keys.origin_of(id), Stage::LogSync);
-                keys.stored_here(cx, id, ballot, is_synced);
+                cx.timings.waited(paxos.origin_of(id), Stage::LogSync);
+                paxos.stored_here(cx, id, ballot, is_synced);
             }
             Self::AcceptSynced { from, id, synced } => match synced {
                 Ok(()) => cx.network.answer_write(from, id, WriteResult::Durable),

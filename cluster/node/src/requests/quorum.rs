@@ -91,7 +91,7 @@ impl OperationKind {
 }
 
 /// Operations over replicas that are in progress.
-pub(crate) struct Operations {
+pub(crate) struct Quorums {
     pub(crate) coordinator: InFlight<Operation>,
     pub(crate) batches: Batches,
     /// Writes on their way to other data centres.
@@ -104,9 +104,9 @@ pub(crate) struct Operations {
     pub(crate) own_writes: ReadingWrites,
 }
 
-impl Operations {
-    pub(crate) fn new(coordinator: InFlight<Operation>) -> Operations {
-        Operations {
+impl Quorums {
+    pub(crate) fn new(coordinator: InFlight<Operation>) -> Quorums {
+        Quorums {
             coordinator,
             batches: Batches::default(),
             relays: RelayedWrites::default(),
@@ -162,7 +162,7 @@ impl Operations {
     /// A node cannot be reached: operations stop waiting for it.
     pub(crate) fn peer_down(&mut self, network: &mut Network, moment: Moment, node: NodeId) {
         self.batches.close();
-        let Operations { coordinator, relays, actions, .. } = self;
+        let Quorums { coordinator, relays, actions, .. } = self;
         coordinator.step(&mut network.peers.health).peer_down(moment, node, actions);
         relays.peer_down(network, moment.now, node);
     }

@@ -117,17 +117,17 @@ impl Replication {
                     self.replica.write(cx, from, it.id, it.deadline_us, it.records())
                 }
                 BatchMessage::KeyPrepares(prepares) => {
-                    self.keys.handle_prepares(cx, &self.replica, sender, prepares)
+                    self.paxos.handle_prepares(cx, &self.replica, sender, prepares)
                 }
-                BatchMessage::KeyPromises(reply) => self.keys.promised(cx, sender, reply),
-                BatchMessage::KeyAccepts(accepts) => self.keys.handle_accepts(cx, from, accepts),
+                BatchMessage::KeyPromises(reply) => self.paxos.promised(cx, sender, reply),
+                BatchMessage::KeyAccepts(accepts) => self.paxos.handle_accepts(cx, from, accepts),
                 BatchMessage::Digests(request) => self.replica.read_digests(cx, sender, request),
                 BatchMessage::DigestsDone(reply) => match WriteId::decode(reply.id) {
                     WriteId::Replicated(_) => {
-                        self.operations.digests_done(cx, &self.replica, from.node, reply, clients)
+                        self.quorums.digests_done(cx, &self.replica, from.node, reply, clients)
                     }
                     WriteId::Linearizable(_) => {
-                        self.keys.digests_done(cx, &self.replica, from.node, reply, clients);
+                        self.paxos.digests_done(cx, &self.replica, from.node, reply, clients);
                     }
                 },
             },
@@ -157,11 +157,11 @@ impl Replication {
                 return self.serve_forwarded(cx, sender, message, clients);
             }
             PeerMessage::WriteDone { id, result } => match WriteId::decode(id) {
-                WriteId::Replicated(op) => self.operations.write_done(cx, from.node, op, result),
-                WriteId::Linearizable(id) => self.keys.accepted(cx, from.node, id, result),
+                WriteId::Replicated(op) => self.quorums.write_done(cx, from.node, op, result),
+                WriteId::Linearizable(id) => self.paxos.accepted(cx, from.node, id, result),
             },
             PeerMessage::ReadDone { id, ref result } => {
-                self.operations.read_done(cx, from.node, id, result)
+                self.quorums.read_done(cx, from.node, id, result)
             }
             PeerMessage::ForwardDone { id, status, body } => {
                 self.forwards.forward_done(cx, id, status, body, clients);
@@ -182,21 +182,21 @@ impl Replication {
                 self.registers.holder_answered(cx, from.node, message.clone());
             }
             PeerMessage::KeyAsk { id, epoch, ask: query } => {
-                self.keys.handle_request(cx, &self.replica, sender, id, epoch, &query);
+                self.paxos.handle_request(cx, &self.replica, sender, id, epoch, &query);
             }
             PeerMessage::KeySaid { id, ballot, result: KeyResult::NOTHING_NEW } => {
-                self.keys.note_clock(cx, sender, id, ballot);
-                self.keys.handle_nothing_new(cx, &self.replica, from.node, id, ballot);
+                self.paxos.note_clock(cx, sender, id, ballot);
+                self.paxos.handle_nothing_new(cx, &self.replica, from.node, id, ballot);
             }
             PeerMessage::KeySaid { id, ballot, ref result } => {
                 if matches!(result, KeyResult::Shown { .. }) {
-                    self.keys.note_clock(cx, sender, id, ballot);
+                    self.paxos.note_clock(cx, sender, id, ballot);
                 }
-                self.keys.handle_reply(cx, from.node, id, ballot, result);
+                self.paxos.handle_reply(cx, from.node, id, ballot, result);
             }
             PeerMessage::KeyAccept { id, epoch, until, record } => {
                 let accept = Accept { request: PeerRequest { from, id }, epoch, until };
-                self.keys.handle_accept(cx, accept, &record);
+                self.paxos.handle_accept(cx, accept, &record);
             }
             PeerMessage::Room { is_left } => {
                 cx.network.peers.health.set_room(cx.now, from.node, is_left)
@@ -217,11 +217,11 @@ impl Replication {
     ) {
         let origin = match *message {
             PeerMessage::WriteDone { id, .. } => match WriteId::decode(id) {
-                WriteId::Replicated(op) => self.operations.origin_of(op),
-                WriteId::Linearizable(id) => self.keys.origin_of(id),
+                WriteId::Replicated(op) => self.quorums.origin_of(op),
+                WriteId::Linearizable(id) => self.paxos.origin_of(id),
             },
-            PeerMessage::ReadDone { id, .. } => self.operations.origin_of(OpId(id)),
-            PeerMessage::KeySaid { id, .. } => self.keys.origin_of(id),
+            PeerMessage::ReadDone { id, .. } => self.quorums.origin_of(OpId(id)),
+            PeerMessage::KeySaid { id, .. } => self.paxos.origin_of(id),
             _ => return,
         };
         cx.timings.waited(origin, from);
@@ -275,8 +275,8 @@ impl Replication {
                 if self.replica.tracking.begins_boot_epoch(from, message) {
                     // Before the reply confirms the sender's new epoch.
                     self.replica.tracking.set_established(!cx.is_replacing_lost_disk());
-                    self.keys.bar();
-                    self.keys.replica_lost(cx, from.node);
+                    self.paxos.bar();
+                    self.paxos.replica_lost(cx, from.node);
                     // The sender assigns no version until it has this shard's announcements.
                     self.anti_entropy.next_exchange = cx.now;
                 }
@@ -327,7 +327,7 @@ impl Replication {
         self.replica.tracking.await_replies(node);
         self.anti_entropy.next_exchange = cx.now;
         if shard_count != cx.map.count() {
-            self.operations.batches.note_shard_count(shard_count);
+            self.quorums.batches.note_shard_count(shard_count);
         }
         self.repair.peer_up(node);
         self.gossip.greet(cx, node);
@@ -362,9 +362,9 @@ impl Replication {
 
     fn end_requests_to<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, node: NodeId) {
         let moment = cx.moment();
-        self.operations.peer_down(&mut cx.network, moment, node);
+        self.quorums.peer_down(&mut cx.network, moment, node);
         self.forwards.lost.push(node);
-        self.keys.replica_lost(cx, node);
+        self.paxos.replica_lost(cx, node);
     }
 }
 

@@ -374,7 +374,7 @@ fn own_put<'a, D: Disk, R: Runtime>(
     token: Token,
     set: BlindSet<'a>,
 ) -> Option<Operation<'a>> {
-    if requests.replication.keys.has_proposals(token)
+    if requests.replication.paxos.has_proposals(token)
         || requests.replication.forwards.is_writing(token)
     {
         return None;

@@ -162,9 +162,9 @@ impl Replication {
                 );
             }
             // The operation that waits for such a reply uses another replica.
-            PeerMessage::ReadDone { id, .. } => self.operations.read_done(cx, from.node, id, &read),
+            PeerMessage::ReadDone { id, .. } => self.quorums.read_done(cx, from.node, id, &read),
             PeerMessage::KeySaid { id, ballot, .. } => {
-                self.keys.handle_reply(cx, from.node, id, ballot, &key)
+                self.paxos.handle_reply(cx, from.node, id, ballot, &key)
             }
             // These have no reply, or their senders repeat them.
             PeerMessage::Write { .. }

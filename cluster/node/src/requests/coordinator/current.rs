@@ -24,7 +24,7 @@ use smallvec::SmallVec;
 use crate::context::Context;
 use crate::health::abilities::{ANSWERS, COMPLETE, CURRENT, INTACT, PRESENT, TRUSTED};
 use crate::metadata::namespaces::{Availability, Mode, Namespace, QuorumRule};
-use crate::requests::coordinator::Quorums;
+use crate::requests::coordinator::QuorumPlan;
 
 /// What is known about the replicas of a namespace at the start of a read or a page.
 #[derive(Debug)]
@@ -140,7 +140,7 @@ impl ReadSet {
     pub(crate) fn of_get<D: Disk, R: Runtime>(
         cx: &Context<D, R>,
         namespace: &Namespace,
-        quorums: &Quorums<'_>,
+        quorums: &QuorumPlan<'_>,
         token: Token,
     ) -> Option<ReadSet> {
         let states =
@@ -149,14 +149,14 @@ impl ReadSet {
     }
 
     /// The quorums of a get that uses this set.
-    pub(crate) fn restrict<'a>(&'a self, quorums: Quorums<'a>) -> Quorums<'a> {
+    pub(crate) fn restrict<'a>(&'a self, quorums: QuorumPlan<'a>) -> QuorumPlan<'a> {
         let Requirement { total, primary, sloppy, .. } = quorums.requirement;
         let requirement = Requirement {
             total: total.max(self.needed),
             primary: primary.max(if sloppy { self.primaries } else { self.needed }),
             ..quorums.requirement
         };
-        Quorums { requirement, replicas: &self.replicas, ..quorums }
+        QuorumPlan { requirement, replicas: &self.replicas, ..quorums }
     }
 }
 

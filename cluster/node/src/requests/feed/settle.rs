@@ -208,7 +208,7 @@ fn begin_repairs<D: Disk, R: Runtime>(
             }
             None => {
                 let query = ChosenQuery { namespace, token, key, ballot: candidate.stored.0 };
-                replication.keys.find_chosen(cx, &replication.replica, query, *until, origin);
+                replication.paxos.find_chosen(cx, &replication.replica, query, *until, origin);
             }
         }
     }

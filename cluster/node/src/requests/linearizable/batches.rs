@@ -34,7 +34,7 @@ use crate::replica::{Replica, basis, voting};
 use crate::requests::batching::{BATCH_BYTES_MAX, OPEN_MAX, Spares};
 use crate::requests::linearizable::answer::{ChosenRead, answer_read};
 use crate::requests::linearizable::one_disk::OwnRead;
-use crate::requests::linearizable::{Begun, Keys};
+use crate::requests::linearizable::{Begun, Paxos};
 use crate::requests::local_reads::{ContinuedRead, LocalRead, LocalReads, ReadingBatches};
 use crate::timeouts::HEDGE_NANOS_MAX;
 
@@ -188,7 +188,7 @@ impl ReadBatches {
     }
 }
 
-impl Keys {
+impl Paxos {
     /// Sends the batches of this loop iteration, and ends those whose hedge delay has passed. Returns whether any
     /// that waits for the disk was due.
     #[inline]

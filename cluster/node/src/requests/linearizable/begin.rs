@@ -31,7 +31,7 @@ use crate::requests::levels::defaults;
 use crate::requests::linearizable::batches::Leader;
 use crate::requests::linearizable::operation::{Derived, Expiry, Increment, Write};
 use crate::requests::linearizable::table::INDEX_LEN;
-use crate::requests::linearizable::{Begun, Keys};
+use crate::requests::linearizable::{Begun, Paxos};
 
 /// Limits of a shard: operations in progress, and bytes of their keys and values.
 const OPERATIONS_MAX: usize = 8 << 10;
@@ -46,7 +46,7 @@ const WRITES_MAX: usize = 256;
 /// A value that is proposed again grows by at most this many bytes.
 const HEAD_SIZE_MAX: usize = 32;
 
-impl Keys {
+impl Paxos {
     /// Whether a client's operation may begin.
     #[inline]
     pub(crate) fn has_room(&self, health: &Health, request: &Request<'_>) -> bool {

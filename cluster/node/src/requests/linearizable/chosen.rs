@@ -12,7 +12,7 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use super::operation::Operation;
-use super::{Begun, Keys, Repair};
+use super::{Begun, Paxos, Repair};
 use crate::context::Context;
 use crate::context::responder::Responder;
 use crate::delivery::answer::{Answer, Origin};
@@ -33,7 +33,7 @@ pub(crate) struct ChosenQuery<'a> {
     pub(crate) ballot: Timestamp,
 }
 
-impl Keys {
+impl Paxos {
     pub(crate) fn find_chosen<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,

@@ -25,7 +25,7 @@ use crate::delivery::reply::{ReadKey, with_client_record};
 use crate::metadata::namespaces::Mode;
 use crate::metadata::upgrade::Feature;
 use crate::requests::linearizable::operation::{Derived, Expiry, Increment, Operation, Write};
-use crate::requests::linearizable::{Keys, Slot};
+use crate::requests::linearizable::{Paxos, Slot};
 
 /// Most bytes of an integer in decimal.
 const INTEGER_SIZE_MAX: usize = 20;
@@ -149,7 +149,7 @@ impl Operation {
     }
 }
 
-impl Keys {
+impl Paxos {
     /// Computes the write of a round's first operation. Returns false if the round continues without a proposal.
     #[inline]
     pub(super) fn compute_first<D: Disk, R: Runtime>(

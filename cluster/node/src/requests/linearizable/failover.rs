@@ -29,10 +29,10 @@ use crate::health::abilities::{
 };
 use crate::replica::Replica;
 use crate::requests::linearizable::operation::{Derived, Operation};
-use crate::requests::linearizable::{Keys, Slot};
+use crate::requests::linearizable::{Paxos, Slot};
 use crate::timeouts::{LOG_LATE_NANOS_MIN, LONG_PAUSE_NANOS_MIN, STALLED_NANOS, SWEEP_NANOS};
 
-impl Keys {
+impl Paxos {
     /// Forwards a read whose replicas disagree to the replica that keeps writing its key, where the next round answers it.
     /// Here it would need a ballot, and the two would overrule each other. Returns whether it was forwarded.
     #[inline]

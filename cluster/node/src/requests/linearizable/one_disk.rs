@@ -14,7 +14,7 @@ use annulus_engine::runtime::Runtime;
 use crate::accounting::trace::Subject;
 use crate::context::Context;
 use crate::replica::{Replica, basis};
-use crate::requests::linearizable::{Keys, Slot};
+use crate::requests::linearizable::{Paxos, Slot};
 use crate::requests::local_reads::next_disk_check;
 
 /// The own record of a read that has left its batch, and what this replica knew before it read that record.
@@ -26,7 +26,7 @@ pub(super) struct OwnRead<'a> {
     pub(super) as_of: Timestamp,
 }
 
-impl Keys {
+impl Paxos {
     /// A replica has replied [`KeyResult::NOTHING_NEW`].
     pub(crate) fn handle_nothing_new<D: Disk, R: Runtime>(
         &mut self,

@@ -28,7 +28,7 @@ use crate::delivery::reply::with_client_record;
 use crate::lifecycle::SafetyRule;
 use crate::requests::linearizable::answer::{ChosenRead, answer_read};
 use crate::requests::linearizable::operation::{Derived, Inclusion, Operation, Write};
-use crate::requests::linearizable::{Keys, Slot};
+use crate::requests::linearizable::{Paxos, Slot};
 
 /// Most riders of a proposal.
 pub(super) const RIDERS_MAX: u16 = 255;
@@ -64,7 +64,7 @@ impl Operation {
     }
 }
 
-impl Keys {
+impl Paxos {
     /// The operations that wait behind this one.
     fn queued_behind(&self, slot: Slot) -> impl Iterator<Item = Slot> {
         let all = std::iter::successors(self.queues.next(slot), |it| self.queues.next(*it));
@@ -191,7 +191,7 @@ impl Keys {
         self.queued = queued;
     }
 
-    /// [`Keys::queued_behind`] in the scratch space `queued`, which the caller puts back.
+    /// [`Paxos::queued_behind`] in the scratch space `queued`, which the caller puts back.
     fn take_queued(&mut self, slot: Slot) -> Vec<Slot> {
         let mut queued = std::mem::take(&mut self.queued);
         queued.clear();

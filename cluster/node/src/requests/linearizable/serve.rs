@@ -37,7 +37,7 @@ use crate::metadata::namespaces::Mode;
 use crate::peers::links::Lane;
 use crate::replica::voting::{self, NoVote, is_synced, must_sync};
 use crate::replica::{Replica, basis};
-use crate::requests::linearizable::Keys;
+use crate::requests::linearizable::Paxos;
 use crate::requests::linearizable::held::{Accept, HeldAccept};
 
 /// Why a replica does not return what it holds.
@@ -106,7 +106,7 @@ fn query_of<D: Disk, R: Runtime>(
     }
 }
 
-impl Keys {
+impl Paxos {
     /// Another proposer's request.
     pub(crate) fn handle_request<D: Disk, R: Runtime>(
         &mut self,

@@ -22,7 +22,7 @@ use crate::context::Context;
 use crate::context::local::{ClientWrite, ResolvedOperation};
 use crate::delivery::answer::Answer;
 use crate::delivery::reply::Target;
-use crate::requests::linearizable::Keys;
+use crate::requests::linearizable::Paxos;
 
 /// Largest buffer that is kept for the next write, in bytes.
 const BUFFER_SIZE_MAX: usize = 64 << 10;
@@ -97,26 +97,26 @@ impl SingleNode {
 /// Executes a request on a single node. Returns the target if the request must be proposed instead.
 #[inline]
 pub(crate) fn execute<'r, 's, D: Disk, R: Runtime>(
-    keys: &mut Keys,
+    paxos: &mut Paxos,
     cx: &mut Context<D, R>,
     target: Target<'r, 's>,
     deadline: Instant,
     request: &Request<'_>,
 ) -> Option<Target<'r, 's>> {
     debug_assert!(cx.network.topology.is_alone(), "the own replica is a majority");
-    if !keys.single.votes(cx, request.token()) {
+    if !paxos.single.votes(cx, request.token()) {
         return Some(target);
     }
     match cx.resolve_operation(request) {
         Ok(ResolvedOperation::Read(get))
-            if get.flags.only(PROTOCOL_FLAGS).0 == 0 && !may_be_renewed(keys, cx, get) =>
+            if get.flags.only(PROTOCOL_FLAGS).0 == 0 && !may_be_renewed(paxos, cx, get) =>
         {
             let as_of = cx.store.complete_up_to(cx.wall);
             cx.get(target, deadline, get, as_of);
             None
         }
-        Ok(ResolvedOperation::Write(write)) if may_bypass(keys, cx, &write) => {
-            append(keys, cx, target, deadline, &write)
+        Ok(ResolvedOperation::Write(write)) if may_bypass(paxos, cx, &write) => {
+            append(paxos, cx, target, deadline, &write)
         }
         _ => Some(target),
     }
@@ -124,10 +124,10 @@ pub(crate) fn execute<'r, 's, D: Disk, R: Runtime>(
 
 /// Whether the visible value may have expired although a write that depends on it is unfinished.
 #[inline]
-fn may_be_renewed<D: Disk, R: Runtime>(keys: &Keys, cx: &Context<D, R>, get: &Get<'_>) -> bool {
+fn may_be_renewed<D: Disk, R: Runtime>(paxos: &Paxos, cx: &Context<D, R>, get: &Get<'_>) -> bool {
     let is_expired =
         |found: Option<RecordRef<'_>>| found.is_some_and(|it| Head::of(&it).is_expired(cx.wall));
-    (keys.has_proposals(get.token)
+    (paxos.has_proposals(get.token)
         || (cx.store.visible() < cx.store.appended()
             && cx.store.is_settling_in(get.token, get.namespace)))
         && !matches!(
@@ -137,7 +137,7 @@ fn may_be_renewed<D: Disk, R: Runtime>(keys: &Keys, cx: &Context<D, R>, get: &Ge
 }
 
 fn may_bypass<D: Disk, R: Runtime>(
-    keys: &Keys,
+    paxos: &Paxos,
     cx: &Context<D, R>,
     write: &ClientWrite<'_>,
 ) -> bool {
@@ -148,14 +148,14 @@ fn may_bypass<D: Disk, R: Runtime>(
         && context.is_none()
         && flags.only(PROTOCOL_FLAGS).0 == 0
         && write.value.is_none_or(|value| value.len() < size_max)
-        && !keys.has_proposals(write.token)
-        && keys.single.undecided.is_none_or(|lsn| lsn <= cx.store.visible())
+        && !paxos.has_proposals(write.token)
+        && paxos.single.undecided.is_none_or(|lsn| lsn <= cx.store.visible())
         && !cx.store.is_unknown(write.token)
 }
 
 /// Evaluates the condition and appends the write. Returns the target if the record in memory does not suffice.
 fn append<'r, 's, D: Disk, R: Runtime>(
-    keys: &mut Keys,
+    paxos: &mut Paxos,
     cx: &mut Context<D, R>,
     target: Target<'r, 's>,
     deadline: Instant,
@@ -168,7 +168,7 @@ fn append<'r, 's, D: Disk, R: Runtime>(
         Condition::IfAbsent => Expect::Absent,
         Condition::IfVersion(version) => Expect::Version((version.timestamp, version.dot)),
     };
-    let may_remember = keys.single.may_remember(namespace, cx.wall.as_millis());
+    let may_remember = paxos.single.may_remember(namespace, cx.wall.as_millis());
     if may_remember || expect != Expect::Always {
         let remembers =
             |it: &RecordRef<'_>| may_remember && value::memory_of(it) != Memory::default();
@@ -184,8 +184,8 @@ fn append<'r, 's, D: Disk, R: Runtime>(
         }
     }
     // The next proposal must not build on the record that this write replaces.
-    keys.recent.take_in_place(token, (namespace, key), cx.network.topology.generation());
-    let buffer = &mut keys.single.buffer;
+    paxos.recent.take_in_place(token, (namespace, key), cx.network.topology.generation());
+    let buffer = &mut paxos.single.buffer;
     let value = write.value.map(|value| {
         buffer.clear();
         buffer.extend_from_slice(&value::PLAIN_HEADER);
@@ -195,8 +195,8 @@ fn append<'r, 's, D: Disk, R: Runtime>(
     let options = &WriteOptions { condition: Condition::Always, ..*write.options };
     let expiry_ms = write.expiry_ms;
     cx.write(target, deadline, &ClientWrite { token, namespace, key, value, expiry_ms, options });
-    if keys.single.buffer.capacity() > BUFFER_SIZE_MAX {
-        keys.single.buffer = Vec::new();
+    if paxos.single.buffer.capacity() > BUFFER_SIZE_MAX {
+        paxos.single.buffer = Vec::new();
     }
     None
 }

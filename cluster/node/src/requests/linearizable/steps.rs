@@ -25,7 +25,7 @@ use crate::forward::Forwards;
 use crate::peers::links::Lane;
 use crate::replica::{Replica, basis};
 use crate::requests::linearizable::rounds::RIDERS_MAX;
-use crate::requests::linearizable::{Begun, Keys, Repair, Resend, Slot};
+use crate::requests::linearizable::{Begun, Paxos, Repair, Resend, Slot};
 use crate::timeouts::{KEY_REPAIR_NANOS, PROMISED_US};
 
 /// Most keys under repair at a time.
@@ -79,7 +79,7 @@ pub(super) fn append_proposal<D: Disk, R: Runtime>(
     Ok(lsn)
 }
 
-impl Keys {
+impl Paxos {
     /// Handles timeouts and carries out pending steps.
     pub(crate) fn turn<D: Disk, R: Runtime>(
         &mut self,
@@ -319,10 +319,10 @@ impl Keys {
         let until = operation.machine.promised_until().unwrap_or_else(|| {
             reserved_until(version.0, operation.machine.base(), self.queues.has_next(slot), wall)
         });
-        let append = |keys: &Keys| {
-            let operation = &keys.operations[slot];
-            let record = operation.record(&keys.draft).expect("a proposal is a record");
-            let lsn = append_proposal(cx, &keys.promises, operation.epoch, &record, until, wall)?;
+        let append = |paxos: &Paxos| {
+            let operation = &paxos.operations[slot];
+            let record = operation.record(&paxos.draft).expect("a proposal is a record");
+            let lsn = append_proposal(cx, &paxos.promises, operation.epoch, &record, until, wall)?;
             Ok((lsn, WriteSample::of_record(cx.now, &record)))
         };
         let mut appended = append(self);

@@ -43,7 +43,7 @@ use crate::peers::links::Lane;
 use crate::replica::{Replica, basis, voting};
 use crate::requests::batching::{BATCH_BYTES_MAX, FOLLOWER_BYTES_MAX, OPEN_MAX, Spares};
 use crate::requests::linearizable::operation::Write;
-use crate::requests::linearizable::{Begun, Keys, Resend, Slot};
+use crate::requests::linearizable::{Begun, Paxos, Resend, Slot};
 
 /// Bytes of the header of a value that remembers only its own idempotency key.
 const HEADER_WITH_ID_SIZE: usize = 17;
@@ -325,7 +325,7 @@ impl WriteBatches {
     }
 }
 
-impl Keys {
+impl Paxos {
     /// A replica has promised ballots of a batch.
     pub(crate) fn promised<D: Disk, R: Runtime>(
         &mut self,

@@ -32,11 +32,9 @@ impl Replication {
         found: Option<&Found>,
     ) {
         match WriteId::decode(batch) {
-            WriteId::Replicated(op) => {
-                self.operations.follower_read(cx, &self.replica, op, at, found)
-            }
+            WriteId::Replicated(op) => self.quorums.follower_read(cx, &self.replica, op, at, found),
             WriteId::Linearizable(_) => {
-                self.keys.follower_read(cx, &self.replica, batch, at, found)
+                self.paxos.follower_read(cx, &self.replica, batch, at, found)
             }
         }
     }

@@ -30,7 +30,7 @@ use crate::delivery::reply::Target;
 use crate::metadata::namespaces::{Mode, Namespace};
 use crate::metadata::upgrade::Feature;
 use crate::requests::batching::{BATCH_BYTES_MAX, OPEN_MAX, Spares};
-use crate::requests::coordinator::{PlacedRequest, Quorums};
+use crate::requests::coordinator::{PlacedRequest, QuorumPlan};
 use crate::requests::local_reads::ReadingBatches;
 
 pub(super) use self::reads::ReadFollowers;
@@ -119,7 +119,7 @@ impl Batches {
         op: OpId,
         deadline: Instant,
         placed: &PlacedRequest<'_>,
-        quorums: &Quorums<'_>,
+        plan: &QuorumPlan<'_>,
     ) {
         let PlacedRequest { request, namespace, topology, partition, scope, hops, .. } = *placed;
         let Some(kind) = BatchKind::of(request, topology.generation(), hops) else { return };
@@ -127,7 +127,7 @@ impl Batches {
             || namespace.mode != Mode::Lww
             || scope != Scope::All
             || topology.other_replicas(partition).is_some()
-            || !quorums.replicas.contains(&topology.own())
+            || !plan.replicas.contains(&topology.own())
         {
             return;
         }
@@ -139,9 +139,9 @@ impl Batches {
             kind,
             partition,
             deadline,
-            requirement: quorums.requirement,
-            replicas: SmallVec::from_slice(quorums.replicas),
-            fallbacks: SmallVec::from_slice(quorums.fallbacks),
+            requirement: plan.requirement,
+            replicas: SmallVec::from_slice(plan.replicas),
+            fallbacks: SmallVec::from_slice(plan.fallbacks),
             requests: 1,
             bytes: 0,
         });
@@ -161,7 +161,7 @@ impl Replication {
         request: &Request<'_>,
         namespace: &Namespace,
     ) -> Option<Target<'r, 's>> {
-        if self.operations.batches.open.is_empty() {
+        if self.quorums.batches.open.is_empty() {
             return Some(target);
         }
         let partition = request.token().partition(cx.map.partition_bits());
@@ -170,13 +170,13 @@ impl Replication {
         };
         match request {
             Request::Get(get) if !cx.lacks_data_of(partition, get.namespace) => {
-                self.operations.follow_read(cx, &self.replica, at, target, deadline, get);
+                self.quorums.follow_read(cx, &self.replica, at, target, deadline, get);
                 None
             }
             Request::Put(_) | Request::Delete(_)
                 if self.has_data_for(cx, request, namespace, partition) =>
             {
-                self.operations.follow_write(cx, at, target, deadline, request)
+                self.quorums.follow_write(cx, at, target, deadline, request)
             }
             _ => Some(target),
         }
@@ -199,8 +199,8 @@ impl Replication {
         }
         let (replicas, partitioning) = (topology.replicas(partition), topology.partitioning());
         let tolerance_nanos = deadline.nanos_since(cx.now) / DEADLINE_DIVISOR;
-        let Replication { operations, fallbacks, .. } = self;
-        let Batches { open, shard_counts, .. } = &operations.batches;
+        let Replication { quorums, fallbacks, .. } = self;
+        let Batches { open, shard_counts, .. } = &quorums.batches;
         let at = open.iter().rposition(|batch| {
             let is_same_shard = |count: &u32| {
                 partitioning.shard_of(partition, *count)
@@ -217,8 +217,8 @@ impl Replication {
         let batch = &open[at];
         let has_room = batch.requests < annulus_cluster::message::batch::REQUESTS_MAX
             && batch.bytes < BATCH_BYTES_MAX
-            && operations.coordinator.has_room_in(cx.health(), cx.now, batch.op)
-            && !operations.would_miss_deadline(cx, deadline);
+            && quorums.coordinator.has_room_in(cx.health(), cx.now, batch.op)
+            && !quorums.would_miss_deadline(cx, deadline);
         has_room.then_some(at)
     }
 }

@@ -35,10 +35,10 @@ use crate::lifecycle::SafetyRule;
 use crate::metrics::Stage;
 use crate::replica::{self, Replica, basis};
 use crate::requests::admission::admit_peer::MISROUTED_READ;
-use crate::requests::coordinator::Quorums;
-use crate::requests::quorum::{Operation, OperationKind, Operations};
+use crate::requests::coordinator::QuorumPlan;
+use crate::requests::quorum::{Operation, OperationKind, Quorums};
 
-impl Operations {
+impl Quorums {
     /// Whether a request that began now would only wait for other replicas until its deadline. The estimate comes from
     /// one short interval, so it lets the request wait for room instead of refusing it.
     pub(crate) fn would_miss_deadline<D: Disk, R: Runtime>(
@@ -59,7 +59,7 @@ impl Operations {
         target: Target<'_, '_>,
         deadline: Instant,
         get: &Get<'_>,
-        Quorums { requirement, replicas, others, fallbacks, .. }: Quorums<'_>,
+        QuorumPlan { requirement, replicas, others, fallbacks, .. }: QuorumPlan<'_>,
     ) -> Result<Option<OpId>, Blocked> {
         if self.would_miss_deadline(cx, deadline) {
             return Err(Blocked::no_room(target));
@@ -243,7 +243,7 @@ impl Operations {
         let record = found.as_ref().map(|record| record.as_ref());
         let is_found = Some(record.is_some());
         self.note(op, |trace| trace.replied(moment.now, own, Subject::State, as_of, is_found));
-        let Operations { coordinator, actions, .. } = self;
+        let Quorums { coordinator, actions, .. } = self;
         charge_value(coordinator, cx.memory(), op, record.as_ref());
         coordinator.step(cx.health_mut()).full(
             moment,
@@ -274,7 +274,7 @@ impl Operations {
             }
             Err(_) => trace.add(moment.now, Step::Unreadable { node: own.0 }),
         });
-        let Operations { coordinator, actions, .. } = self;
+        let Quorums { coordinator, actions, .. } = self;
         match found {
             Ok(found) => {
                 let found = found.record();

@@ -34,9 +34,9 @@ use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
 use crate::replica::Replica;
 use crate::replica::hints::QuotaFull;
-use crate::requests::coordinator::Quorums;
+use crate::requests::coordinator::QuorumPlan;
 use crate::requests::levels::is_conditional;
-use crate::requests::quorum::{Operation, OperationKind, Operations, WriteFollowers};
+use crate::requests::quorum::{Operation, OperationKind, Quorums, WriteFollowers};
 use crate::timeouts::NO_HINTS_RETRY_MS;
 
 /// Most writes that read their key first at a time. They may exceed the windows, and become tasks on each replica.
@@ -58,7 +58,7 @@ struct LoggedWrite {
     trace: Option<Box<Trace>>,
 }
 
-impl Operations {
+impl Quorums {
     /// Whether this shard's log and disk have room for the request's own part.
     #[inline(always)]
     pub(crate) fn has_local_room<D: Disk, R: Runtime>(
@@ -93,7 +93,7 @@ impl Operations {
         target: Target<'_, '_>,
         deadline: Instant,
         mutation: &Mutation<'_>,
-        Quorums { requirement, replicas, others, data_centres, fallbacks }: Quorums<'_>,
+        QuorumPlan { requirement, replicas, others, data_centres, fallbacks }: QuorumPlan<'_>,
         flags: OperationFlags,
     ) -> Result<Option<OpId>, Blocked> {
         if self.would_miss_deadline(cx, deadline) {
@@ -387,7 +387,7 @@ impl Operations {
             WriteResult::Accepted(_) => trace.acked(moment.now, from, false),
             WriteResult::Refused(..) => trace.add(moment.now, Step::Refused { node: from.0 }),
         });
-        let Operations { coordinator, relays, actions, .. } = self;
+        let Quorums { coordinator, relays, actions, .. } = self;
         relays.answered(&mut cx.network, moment.now, op, from, &result);
         if matches!(result, WriteResult::Refused(status, _) if status == Status::FULL.0) {
             cx.health_mut().set_room(moment.now, from, false);

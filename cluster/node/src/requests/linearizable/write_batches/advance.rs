@@ -24,7 +24,7 @@ use crate::delivery::answer::Answer;
 use crate::replica::Replica;
 use crate::requests::linearizable::answer::write_info;
 use crate::requests::linearizable::steps::{append_proposal, reserved_until};
-use crate::requests::linearizable::{Begun, Keys};
+use crate::requests::linearizable::{Begun, Paxos};
 
 impl Batch {
     fn post<D: Disk, R: Runtime>(
@@ -61,7 +61,7 @@ impl Batch {
     }
 }
 
-impl Keys {
+impl Paxos {
     /// Sends the batches of this loop iteration, and acts on replies and deadlines. Returns whether any was due.
     #[inline]
     pub(in crate::requests::linearizable) fn turn_write_batches<D: Disk, R: Runtime>(

@@ -28,7 +28,7 @@ use crate::delivery::reply::{ReadKey, Target, with_read_answer};
 use crate::metrics::Stage;
 use crate::replica::{Replica, basis};
 use crate::requests::local_reads::{ContinuedRead, LocalReads};
-use crate::requests::quorum::{Operation, OperationKind, Operations};
+use crate::requests::quorum::{Operation, OperationKind, Quorums};
 
 /// The reads that have joined an operation.
 #[derive(Debug, Default)]
@@ -65,7 +65,7 @@ struct LoneRead<'a> {
     known: Option<(NodeId, KeyDigest)>,
 }
 
-impl Operations {
+impl Quorums {
     /// Reads a key here, and adds the read to the open batch with the index `at`. A read continues by itself if it
     /// finds a large value, or if the other replicas would need their disks too.
     #[inline]
@@ -84,7 +84,7 @@ impl Operations {
         let (mut target, status) = (Some(target), ReplicaStatus { as_of, is_primary: true });
         let basis = basis::take(cx, &replica.tracking);
         let continue_alone =
-            |this: &mut Operations, cx: &mut Context<D, R>, target: Target<'_, '_>| {
+            |this: &mut Quorums, cx: &mut Context<D, R>, target: Target<'_, '_>| {
                 let origin =
                     cx.timings.defer(target, Stage::Replicas, Label::new("get", namespace, key));
                 let read = LoneRead { origin, began: cx.now, deadline, token, key, known: None };

@@ -19,7 +19,7 @@ use crate::context::responder::Responder;
 use crate::delivery::answer::{Answer, Origin};
 use crate::delivery::reply::Target;
 use crate::requests::batching::FOLLOWER_BYTES_MAX;
-use crate::requests::quorum::{OperationKind, Operations};
+use crate::requests::quorum::{OperationKind, Quorums};
 
 /// The writes that have joined an operation.
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ fn size_of_write(mutation: &Mutation<'_>) -> usize {
     mutation.key.len() + mutation.value.map_or(0, |value| value.len())
 }
 
-impl Operations {
+impl Quorums {
     /// Appends a blind write here, and adds it to the open batch with the index `at`. Returns the target if the write
     /// needs an operation of its own.
     #[inline]

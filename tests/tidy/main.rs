@@ -80,8 +80,17 @@ const NODE_LAYERS: &[&[&str]] = &[
     &["metadata", "metrics"],
     &["health"],
     &["commands", "lifecycle"],
+    &["delivery", "peers"],
+    &["accounting"],
     &["context"],
-    &["replication"],
+    &["forward", "ids"],
+    &["replica"],
+    &["membership"],
+    // The struct in `lib.rs` that holds the state of all services.
+    &["Replication"],
+    &["operator"],
+    &["requests"],
+    &["anti_entropy"],
     &["frontend"],
     &["event_loop"],
     &["compat", "internal"],
@@ -487,6 +496,20 @@ fn node_modules_import_only_lower_layers() {
     }
     assert!(count > 300, "{count} imports");
     assert_none("imports from the same or a higher layer", &found);
+}
+
+/// A service keeps its state and the results of its tasks in its own folder.
+#[test]
+fn shared_context_does_not_grow() {
+    let text = |path: &str| fs::read_to_string(root().join(NODE).join(path)).unwrap();
+    let modules = lines_with(&code_of(&text("context.rs")), "mod").len();
+    assert!(modules <= 27, "`context/` has {modules} modules");
+    let items = syn::parse_file(&text("context/done.rs")).unwrap().items;
+    let variants = items.iter().find_map(|item| match item {
+        syn::Item::Enum(it) if it.ident == "Done" => Some(it.variants.len()),
+        _ => None,
+    });
+    assert!(variants.unwrap() <= 10, "implement `ServiceResult` instead of extending `Done`");
 }
 
 #[test]

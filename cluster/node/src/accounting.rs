@@ -1,4 +1,11 @@
-//! What clients do and have stored, and the limits on both.
+//! What the clients of a shard do and have stored, and the limits on both.
+//!
+//! ```text
+//! quotas         the rates and the storage that a namespace may use
+//! sizes, groups  estimates the size of each namespace, and finds its largest groups
+//! hot            the keys and partitions with the most load
+//! timing, trace  why requests are slow, and the steps of one request
+//! ```
 
 pub(crate) mod groups;
 pub(crate) mod hot;

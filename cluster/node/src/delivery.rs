@@ -1,4 +1,7 @@
-//! Where answers go: to a connection, to another shard, or to another node.
+//! Answers, and their way back to a connection, another shard or another node.
+//!
+//! `answer.rs` defines answers and their origins, and `reply.rs` builds them from records and errors. `mesh.rs` carries
+//! requests and answers between the shards of a node.
 
 pub(crate) mod answer;
 pub(crate) mod forwarded;

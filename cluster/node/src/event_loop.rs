@@ -9,8 +9,8 @@
 //! turn()  finished tasks, visible writes, messages, deadlines -> answers
 //! ```
 //! `connections.rs` and `redis.rs` pass received bytes to the frontend, `done.rs` handles finished tasks, `writes.rs`
-//! answers visible writes, and `reopen.rs` reopens a failed store. `context/admission.rs` describes where requests
-//! wait, and how overload is handled.
+//! answers visible writes, `services.rs` drives replication, and `reopen.rs` reopens a failed store.
+//! `context/admission.rs` describes where requests wait, and how overload is handled.
 //!
 //! Invariants: every request is answered once; a write is answered only when the log reports it as visible;
 //! the number of waiting requests is bounded by the connections' own limits.

@@ -6,8 +6,15 @@
 //! ```text
 //! event_loop          ShardServer: runs one loop iteration and dispatches finished tasks
 //! frontend            client connections, permissions, the native and Redis protocols
-//! replication         the services: coordinator, replica, membership, consensus, repair, rebalancing
-//! context             state that the services share: the store, tasks, queues and outboxes
+//! anti_entropy        what each replica has seen, and how it fetches what it lacks
+//! requests            gets, writes, scans and feeds, from their admission to their reply
+//! operator            admin commands that concern the whole cluster
+//! membership          which nodes are alive, the metadata, and where partitions move
+//! replica             what this shard may store, and how it serves other coordinators
+//! forward, ids        requests that another node runs, and the IDs of messages
+//! context             state that the services share: the store, the time, tasks and queues
+//! accounting, peers   quotas, sizes and the slow log; the condition of the other nodes, and the links to them
+//! delivery            answers, and their way to a connection, another shard or another node
 //! commands            admin commands and their replies
 //! lifecycle           what a node decides about its drives, its faults and its readiness
 //! health              the health of the cluster, from the conditions of its nodes

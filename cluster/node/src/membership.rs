@@ -74,7 +74,8 @@ impl MembershipResult {
             Self::Adopted(Ok(())) => {}
             Self::Adopted(Err(error)) => {
                 let what = error.to_string();
-                tracing::warn!(what, "cannot apply the schema from another node");
+                // Filters select this line by its released target.
+                tracing::warn!(target: "annulus_node::event_loop::done", what, "cannot apply the schema from another node");
             }
         }
     }

@@ -1,12 +1,10 @@
 //! The path of a data request. `Replication::begin_request` in `coordinator.rs` lists the steps of a get or a write.
 //!
 //! ```text
-//! client -> admit -> plan -> coordinator or linearizable -> admit_peer -> replica
-//!             |        |                                        |
-//!         WaitQueue  PeerTable                                early
+//! client -> admission -> coordinator -> quorum or linearizable -> admission -> replica
+//!                     -> scan, feed                               (on the other nodes)
 //! ```
-//! `gate` lists the states in which a node refuses requests, and `resume` retries those that wait. `forwarded` runs the
-//! requests of other nodes' clients.
+//! `resume` retries the requests that wait, and `forwarded` runs the requests of other nodes' clients.
 
 pub(crate) mod admission;
 mod batching;

@@ -68,6 +68,19 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
     ("annulus_backup::source", "annulus_backup::table"),
     ("annulus_server::node::replacement", "annulus_node::lifecycle::replacement"),
     ("annulus_server::start::drives::loss", "annulus_node::lifecycle::replacement"),
+    ("annulus_node::replication", "annulus_node::event_loop::services"),
+    ("annulus_node::replication::commands", "annulus_node::operator"),
+    ("annulus_node::replication::anti_entropy", "annulus_node::anti_entropy"),
+    ("annulus_node::replication::forward", "annulus_node::forward"),
+    ("annulus_node::replication::membership", "annulus_node::membership"),
+    ("annulus_node::replication::replica", "annulus_node::replica"),
+    ("annulus_node::replication::requests", "annulus_node::requests"),
+    ("annulus_node::requests::coordinator::scan", "annulus_node::requests::scan"),
+    ("annulus_node::requests::coordinator::operations", "annulus_node::requests::quorum"),
+    ("annulus_node::requests::coordinator::read", "annulus_node::requests::quorum::read"),
+    ("annulus_node::context::peers", "annulus_node::peers"),
+    ("annulus_node::context::groups", "annulus_node::accounting::groups"),
+    ("annulus_node::context::timing", "annulus_node::accounting::timing"),
 ];
 
 /// Log targets that the log still shows, each with the module that contains its code. The first match applies.
@@ -227,16 +240,19 @@ mod tests {
             let targets: Targets = with_moved_targets(&check(text).unwrap()).parse().unwrap();
             targets.would_enable(target, &Level::DEBUG)
         };
-        let (membership, clock) =
-            ("annulus_node::replication::membership", "annulus_node::replication::clock");
-        let rebalance = "annulus_node::replication::membership::rebalance::places";
+        let (membership, clock) = ("annulus_node::membership", "annulus_node::membership::clock");
+        let rebalance = "annulus_node::membership::rebalance::places";
+        let read = "annulus_node::requests::quorum::read";
         for (text, target, expected) in [
             ("info,annulus=debug", clock, true),
             ("info,annulus::replication=debug", clock, true),
             ("info,annulus::replication", membership, true),
             ("info,annulus::replication=debug", "annulus_node::event_loop", false),
             ("info,annulus::replication::gossip=debug", membership, true),
-            ("info,annulus::replication::gossip=debug", clock, false),
+            ("info,annulus::replication::gossip=debug", read, false),
+            ("off,annulus_node::replication::coordinator=debug", read, true),
+            ("off,annulus_node::replication=debug", "annulus_node::event_loop::services", true),
+            ("off,annulus_node::context=debug", "annulus_node::accounting::timing", true),
             ("annulus::replication::gossip=warn,annulus::replication=debug", membership, false),
             ("annulus_node::replication=warn,annulus::replication=debug", clock, false),
             ("info,annulus::shard=debug", "annulus_node::context", true),

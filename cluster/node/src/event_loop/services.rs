@@ -1,17 +1,5 @@
-//! The replication services of one shard: it coordinates client requests over the replicas of their keys and
-//! serves the requests of other coordinators.
-//!
-//! ```text
-//! messages      passes the messages of other nodes to their services
-//! commands      operator commands that concern the whole cluster
-//! anti_entropy  what each replica has seen, and how it fetches what it lacks
-//! requests      gets, writes, scans and feeds, from their admission to their reply
-//! membership    which nodes are alive, the metadata, and where partitions move
-//! replica       what this shard may store, and how it serves other coordinators
-//! forward, ids  requests that another node runs, and the IDs of messages
-//! ```
-//!
-//! A module imports only those below it.
+//! Drives the replication services of one shard: creates them, runs their turns, and applies a new topology to all of
+//! them. `messages.rs` passes the messages of other nodes to their services.
 //!
 //! Invariant: handlers only queue envelopes, which are sent at the end of the loop iteration, so no handler
 //! needs the links. Each service owns its state and gets what it needs of another as an argument.

@@ -4,9 +4,9 @@
 //! write: admit -> plan -> append here, send to the others meanwhile   -> acks  -> reply
 //! read:  admit -> plan -> own replica at once, digests of the others -> merge -> reply, read repair
 //! ```
-//! This file has what both begin with; `write.rs` and `read.rs` the rest of each, `operations.rs` carries out
+//! This file has what both begin with; `quorum/write.rs` and `quorum/read.rs` have the rest, and `quorum.rs` carries out
 //! the coordinator's decisions. `begin_request` lists the steps of a request. Similar requests of one loop
-//! iteration share a plan and its messages (`operations/batches.rs`).
+//! iteration share a plan and its messages (`quorum/batches.rs`).
 //!
 //! Invariant: the coordinator's decisions are carried out at the end of the loop iteration, never in the
 //! middle of a request, so that replies find their connection. A write that was refused as not started was

@@ -75,6 +75,7 @@ use crate::delivery::answer::{Answer, Origin};
 use crate::delivery::mesh::{Mesh, ShardMap};
 use crate::delivery::reply::failure_of;
 use crate::delivery::spare::SpareBuffers;
+use crate::frontend::throttle::Throttle;
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
 use crate::metrics::{ShardMetrics, Stage, Usage};
 use crate::peers::PeerTable;
@@ -99,6 +100,8 @@ pub(crate) struct Watched {
     pub(crate) hot: HotKeys,
     pub(crate) sizes: Sizes,
     pub(crate) quotas: Quotas,
+    /// The connections that are paused because quotas refuse their requests.
+    pub(crate) throttle: Throttle,
     pub(crate) serving: ServingState,
     /// The memory of requests and replies.
     pub(crate) memory: MemoryBudget,

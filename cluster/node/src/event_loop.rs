@@ -15,6 +15,7 @@
 //! Invariants: every request is answered once; a write is answered only when the log reports it as visible;
 //! the number of waiting requests is bounded by the connections' own limits.
 
+mod clients;
 mod connections;
 mod done;
 mod mesh;
@@ -66,16 +67,19 @@ use crate::context::waiting::WaitingTasks;
 use crate::context::writes::WriteQueue;
 use crate::context::{Context, Network, TaskOwner, Watched};
 use crate::delivery::answer::{Answer, Origin};
-use crate::delivery::mesh::{Mesh, Message, Peers, ShardMap};
+use crate::delivery::mesh::{Mesh, Message, Peers, REDIS_CHANGE, REDIS_RELAY, ShardMap};
+use crate::event_loop::clients::Clients;
 use crate::event_loop::mesh::send_messages;
 use crate::event_loop::reopen::Reopener;
 use crate::frontend::Wires;
 use crate::frontend::access::Authenticator;
-use crate::frontend::clients::Clients;
-use crate::frontend::entry::RequestHandler;
+use crate::frontend::entry::Router;
+use crate::frontend::native::RequestHandler;
 use crate::frontend::native::connections::Connections;
 use crate::frontend::prefetch::PrefetchBatch;
+use crate::frontend::redis::{RedisConnections, route};
 use crate::frontend::slow_readers::disconnect_slow_readers;
+use crate::frontend::throttle::Throttle;
 use crate::health::{Faults, NodeCondition, Traffic};
 use crate::ids::first_id;
 use crate::membership::clock::Clock;
@@ -93,6 +97,7 @@ const SESSION_SWEEP_NANOS: u64 = 500_000_000;
 pub struct ShardServer<D: Disk, R: Runtime> {
     cx: Context<D, R>,
     pub(crate) connections: Connections,
+    redis: RedisConnections,
     replication: Box<Replication>,
     reopener: Reopener<D, R>,
     prefetch_batch: PrefetchBatch,
@@ -203,6 +208,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                     hot: HotKeys::new(now),
                     sizes: Sizes::default(),
                     quotas,
+                    throttle: Throttle::default(),
                     serving,
                     memory: memory.clone(),
                 },
@@ -212,7 +218,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 merging: Rc::default(),
                 damage_met: false,
             },
-            connections: Connections::new(memory, gate),
+            connections: Connections::new(memory.clone(), Rc::clone(&gate)),
+            redis: RedisConnections::new(memory, gate),
             replication: Box::new(replication),
             reopener: Reopener::default(),
             prefetch_batch: PrefetchBatch::default(),
@@ -283,8 +290,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
 
     /// Collects the keys of bytes of a client that this loop iteration will handle.
     pub fn prefetch(&mut self, bytes: &[u8]) {
-        let (seed, database) =
-            (self.cx.server_info.welcome.hash_seed, self.connections.redis.databases[0]);
+        let (seed, database) = (self.cx.server_info.welcome.hash_seed, self.redis.databases[0]);
         self.prefetch_batch.client(bytes, self.cx.map, seed, database);
     }
 
@@ -321,15 +327,20 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         links: &mut dyn Links,
     ) -> bool {
         let mut worked = self.poll_tasks(wires);
-        let ShardServer { cx, connections, replication, reopener, waker, .. } = self;
-        let clients = &mut Clients { connections, wires };
+        let ShardServer { cx, connections, redis, replication, reopener, waker, .. } = self;
+        let clients = &mut Clients { connections, redis, wires };
         worked |= writes::answer_visible(cx, replication, clients);
         if cx.store.is_poisoned() {
             worked |= reopener.turn(cx, replication, clients, waker);
         }
         connections.budget.set_requests_max(cx.store.room());
-        if let Some(connection) = connections.throttle.next_resumed(cx.now) {
-            connections.end_throttling(connection, wires);
+        if let Some(connection) = cx.watched.throttle.next_resumed(cx.now) {
+            match connections.sessions.get_mut(connection) {
+                // It is resumed when its answers have been sent.
+                Some(session) if session.paused => {}
+                Some(_) => wires.resume(connection),
+                None => redis.unblocked.push(connection),
+            }
             worked = true;
         }
         if !connections.attention.is_empty() {
@@ -340,20 +351,25 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             worked |= self.expire(wires);
             self.stored_bytes.turn(&mut self.cx, &mut self.replication);
         }
-        self.connections.settle_closed(wires);
+        if self.has_closed_connections() {
+            self.connections.closed.settle(self.cx.memory(), wires);
+            self.redis.closed.settle(self.cx.memory(), wires);
+        }
         if self.cx.now >= self.next_session_sweep {
             self.next_session_sweep = self.cx.now.after_nanos(SESSION_SWEEP_NANOS);
             worked |= self.connections.sweep(&self.cx, wires);
+            self.redis.closed.note_sweep();
             self.close_idle_redis(wires);
-            worked |= disconnect_slow_readers(&mut self.connections, &self.cx, wires);
+            worked |=
+                disconnect_slow_readers(&mut self.connections, &mut self.redis, &self.cx, wires);
         }
         worked |= self.requests().resume(wires) | self.redis().resume(wires);
         worked |= !self.connections.undeferred.is_empty() && self.receive_deferred(wires);
-        let ShardServer { cx, connections, replication, waker, .. } = self;
+        let ShardServer { cx, connections, redis, replication, waker, .. } = self;
         if connections.watches.is_some() {
             worked |= RequestHandler { cx, replication, connections }.serve_watches(wires, waker);
         }
-        let clients = &mut Clients { connections, wires };
+        let clients = &mut Clients { connections, redis, wires };
         worked |= replication.turn(cx, clients, links);
         worked |= send_messages(cx, &mut replication.gossip, clients, peers);
         if self.draining.is_none() {
@@ -368,7 +384,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             self.replication.forwards.announce_stop(&mut self.cx);
             worked = true;
         }
-        worked || !self.connections.unblocked.is_empty() || self.connections.redis.has_work()
+        worked || !self.connections.unblocked.is_empty() || self.redis.has_work()
     }
 
     /// Polls the tasks that were woken.
@@ -380,7 +396,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.cx.tasks.collect_woken(&self.waker);
         while let Some(done) = self.cx.tasks.next_done(&self.waker) {
             worked = true;
-            let clients = &mut Clients { connections: &mut self.connections, wires };
+            let clients =
+                &mut Clients { connections: &mut self.connections, redis: &mut self.redis, wires };
             done.finish(&mut self.cx, &mut self.replication, clients);
         }
         worked
@@ -389,17 +406,22 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Answers the requests whose deadline has passed.
     #[inline(never)]
     fn expire(&mut self, wires: &mut dyn Wires) -> bool {
-        let ShardServer { cx, connections, replication, .. } = self;
+        let ShardServer { cx, connections, redis, replication, .. } = self;
         let mut late = cx.mesh.expire(cx.now);
         late.extend(cx.waiting.expire(cx.now));
         late.extend(connections.expire_held(cx.now));
-        let clients = &mut Clients { connections, wires };
+        let clients = &mut Clients { connections, redis, wires };
         let worked = writes::expire(cx, replication, clients) | !late.is_empty();
         cx.watched.usage.get_mut().leave();
         for (origin, failure) in late {
             clients.answer(cx, origin, &Answer::Failure(failure));
         }
         worked
+    }
+
+    #[inline]
+    fn has_closed_connections(&self) -> bool {
+        !(self.connections.closed.is_empty() && self.redis.closed.is_empty())
     }
 
     fn requests(&mut self) -> RequestHandler<'_, D, R> {
@@ -424,7 +446,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     #[inline]
     #[must_use]
     pub fn awaits_sends(&self) -> bool {
-        !self.connections.attention.is_empty() || self.connections.redis.awaits_sends()
+        !self.connections.attention.is_empty() || self.redis.awaits_sends()
     }
 
     /// Records that a client's socket has taken this long to accept replies.
@@ -448,23 +470,23 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     #[must_use]
     pub fn next_timeout(&mut self) -> Option<Instant> {
         let sizes = self.cx.watched.sizes.next_timeout();
-        let redis = self.connections.redis.next_timeout(self.cx.now);
+        let redis = self.redis.next_timeout(self.cx.now);
         // While requests wait, their frequent checks also review the truncations.
         let waits = self.cx.queue.next_check().or(self.cx.network.truncations.due);
         let others = sizes.into_iter().chain(waits);
-        let others = others.chain(self.connections.throttle.next_timeout());
+        let others = others.chain(self.cx.watched.throttle.next_timeout());
         let others = others.chain(self.cx.pauses().next_timeout(self.cx.now));
         let watches = self.connections.watches.as_ref();
         let others = others.chain(watches.map(|it| it.next_timeout(self.cx.now, self.cx.wall)));
         let replication = others.chain(redis).chain([self.replication.next_timeout()]).min();
-        if !self.connections.unblocked.is_empty() || self.connections.redis.has_work() {
+        if !self.connections.unblocked.is_empty() || self.redis.has_work() {
             return Some(self.cx.now);
         }
         let waits = !self.cx.writes.is_empty()
             || !self.cx.tasks.is_empty()
             || self.cx.mesh.waiting() > 0
             || !self.connections.holding.is_empty()
-            || !self.connections.closed.is_empty()
+            || self.has_closed_connections()
             || self.cx.memory().has_line(Purpose::Expected);
         if waits {
             let held = self.cx.writes.held_until(self.cx.store.visible());
@@ -485,7 +507,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             self.replication.forwards.announce_stop(&mut self.cx);
             self.must_confirm_stop = !self.replication.forwards.is_empty();
         }
-        self.connections.redis.is_draining = true;
+        self.redis.is_draining = true;
         self.disconnect_clients(wires);
     }
 
@@ -520,8 +542,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             && self.cx.queue.is_empty()
             && self.replication.is_idle()
             && self.connections.sessions.values().all(|session| session.wire.in_flight() == 0)
-            && self.connections.redis.queues.is_empty()
-            && self.connections.redis.sessions.values().all(|session| session.is_idle())
+            && self.redis.queues.is_empty()
+            && self.redis.sessions.values().all(|session| session.is_idle())
     }
 
     /// Sets the partition map that clients receive.
@@ -601,8 +623,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             &self.cx.metrics.borrow(),
             &self.cx.store.stats(),
             admin::ClientGauges {
-                connections: (self.connections.sessions.len()
-                    + self.connections.redis.sessions.len()) as u64,
+                connections: (self.connections.sessions.len() + self.redis.sessions.len()) as u64,
                 requests_in_flight: in_flight,
                 request_bytes_in_flight: held,
             },
@@ -685,18 +706,29 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
 
     /// Handles a message from another shard.
     pub fn message(&mut self, message: Message, wires: &mut dyn Wires) {
-        let ShardServer { cx, connections, replication, .. } = self;
+        let ShardServer { cx, connections, redis, replication, .. } = self;
         match message {
             Message::Answer { id, status, body } => {
                 if let Some(origin) = cx.mesh.take(id) {
                     let answer = Answer::Raw(status, body.value());
-                    Clients { connections, wires }.answer(cx, origin, &answer);
+                    Clients { connections, redis, wires }.answer(cx, origin, &answer);
                 }
                 cx.mesh.outbox.recycle(body);
             }
             Message::Request { from, id, deadline, opcode, body } => {
                 cx.metrics.borrow_mut().counters.hops_in += 1;
-                self.requests().handle_from_shard(from, id, deadline, opcode, &body);
+                if matches!(opcode, REDIS_CHANGE | REDIS_RELAY) {
+                    route::handle_from_shard(
+                        &mut self.redis(),
+                        from,
+                        id,
+                        deadline,
+                        opcode,
+                        &body.value().side_by_side(),
+                    );
+                } else {
+                    Router { cx, replication }.handle_from_shard(from, id, deadline, opcode, &body);
+                }
                 self.cx.mesh.outbox.recycle(body);
             }
             Message::Members(views) => {
@@ -717,7 +749,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         envelope: &[u8],
         wires: &mut dyn Wires,
     ) {
-        let clients = &mut Clients { connections: &mut self.connections, wires };
+        let clients =
+            &mut Clients { connections: &mut self.connections, redis: &mut self.redis, wires };
         self.replication.peer_message(&mut self.cx, from, boot_epoch, envelope, clients);
     }
 

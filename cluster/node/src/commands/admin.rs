@@ -284,6 +284,17 @@ impl AdminRequest {
         Ok(request)
     }
 
+    /// Parses the command of a native connection, which may also create a Redis database.
+    pub(crate) fn parse_from_connection(
+        name: &str,
+        arguments: &str,
+    ) -> Result<AdminRequest, ParseError> {
+        match name {
+            super::REDIS_CREATE => read(arguments).map(AdminRequest::RedisCreate),
+            _ => AdminRequest::parse(name, arguments),
+        }
+    }
+
     /// Parses another node's command.
     pub(crate) fn parse_from_peer(name: &str, arguments: &str) -> Result<AdminRequest, ParseError> {
         if name == ADOPT {

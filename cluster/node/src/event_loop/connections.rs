@@ -71,6 +71,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Removes a closed connection. Its requests in flight continue; their answers are dropped.
     pub fn closed(&mut self, connection: ConnectionKey) {
         self.connections.close(connection);
+        self.redis.close(connection);
     }
 
     /// Whether received bytes may have waited through a pause of the shard.
@@ -86,7 +87,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     pub fn note_hangup(&mut self, connection: ConnectionKey) {
         if let Some(session) = self.connections.sessions.get_mut(connection) {
             session.wire.note_hangup();
-        } else if let Some(session) = self.connections.redis.sessions.get_mut(connection) {
+        } else if let Some(session) = self.redis.sessions.get_mut(connection) {
             session.lateness.note_hangup();
         }
     }
@@ -219,7 +220,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let is_throttled = self.cx.watched.quotas.refusals != 0 && {
             let count = std::mem::take(&mut self.cx.watched.quotas.refusals);
             let streak = &mut session.refusal_streak;
-            self.connections.throttle.refused_native(now, connection, streak, count)
+            self.cx.watched.throttle.refused_native(now, connection, streak, count)
         };
         let verdict = match received {
             Ok(Received::Continue)

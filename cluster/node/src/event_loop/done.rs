@@ -21,7 +21,7 @@ use crate::context::wait_queue::WaitReason;
 use crate::context::{Context, Watched};
 use crate::delivery::answer::{Answer, PeerRequest};
 use crate::delivery::reply::{client_message, context_of, with_read_answer, with_record_of};
-use crate::frontend::clients::Clients;
+use crate::event_loop::clients::Clients;
 use crate::membership::MembershipResult;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
@@ -47,7 +47,7 @@ impl Done {
     }
 
     /// Sends the answer of a finished task, or continues the operation that began it.
-    pub(crate) fn finish<D: Disk, R: Runtime>(
+    pub(super) fn finish<D: Disk, R: Runtime>(
         self,
         cx: &mut Context<D, R>,
         replication: &mut Replication,

@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::context::responder::Responder;
 use crate::delivery::answer::Answer;
 use crate::delivery::mesh::{Message, Peers, overloaded};
-use crate::frontend::clients::Clients;
+use crate::event_loop::clients::Clients;
 use crate::membership::gossip::Gossip;
 
 /// Sends the queued messages to other shards. If an inbox is full, requests fail, and replies stay for the

@@ -29,12 +29,12 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
 
     /// Adds this shard's figures to those that `INFO` shows from now on. All shards of a node get the same `totals`.
     pub fn share_redis_totals(&mut self, totals: Arc<RedisTotals>) {
-        self.connections.redis.statistics = Statistics::new(totals, self.cx.now);
+        self.redis.statistics = Statistics::new(totals, self.cx.now);
     }
 
     /// Lets Redis clients run scripts. All shards of a node get the same `scripts`, each on its own thread.
     pub fn serve_redis_scripts(&mut self, scripts: Arc<RedisScripts>) {
-        self.connections.redis.scripts = Some(ShardScripts::new(scripts));
+        self.redis.scripts = Some(ShardScripts::new(scripts));
     }
 
     /// Refuses Redis transactions that access or watch several keys.
@@ -53,12 +53,12 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     pub fn serve_redis_cluster(&mut self, port: u16, client_address: &str) {
         let client_port = address::split(client_address).and_then(|(_, port)| port);
         let distance = i32::from(port) - i32::from(client_port.unwrap_or(address::CLIENT_PORT));
-        self.connections.redis.ports.distance = distance;
+        self.redis.ports.distance = distance;
         self.cx.network.redis.cluster_port = Some(port);
         if self.cx.map.own() == 0 {
-            self.connections.redis.earlier_maps.set(EarlierMaps::Missing(self.cx.now));
-            self.connections.redis.seen_availability = Some(SeenAvailability::default());
-            self.connections.redis.start_periodic_work(self.cx.now);
+            self.redis.earlier_maps.set(EarlierMaps::Missing(self.cx.now));
+            self.redis.seen_availability = Some(SeenAvailability::default());
+            self.redis.start_periodic_work(self.cx.now);
         }
     }
 
@@ -75,7 +75,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         is_of_cluster: bool,
     ) {
         let map_version = is_of_cluster.then(|| map_version(&self.redis()));
-        let redis = &mut self.connections.redis;
+        let redis = &mut self.redis;
         redis.next_id += 1;
         let id = redis.next_id << 8 | u64::from(self.cx.map.own());
         let mut session =
@@ -93,14 +93,14 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     }
 
     pub(crate) fn redis(&mut self) -> RedisHandler<'_, D, R> {
-        let ShardServer { cx, connections, replication, .. } = self;
-        RedisHandler { cx, replication, connections }
+        let ShardServer { cx, redis, replication, .. } = self;
+        RedisHandler { cx, replication, connections: redis }
     }
 
     /// Whether the connection speaks the Redis protocol.
     #[inline]
     pub fn is_redis(&mut self, connection: ConnectionKey) -> bool {
-        let sessions = &mut self.connections.redis.sessions;
+        let sessions = &mut self.redis.sessions;
         !sessions.is_empty() && sessions.get_mut(connection).is_some()
     }
 
@@ -113,20 +113,20 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         unsent: usize,
     ) -> Verdict {
         // There is no session if the connection was closed here.
-        let Some(mut session) = self.connections.redis.sessions.take(connection) else {
+        let Some(mut session) = self.redis.sessions.take(connection) else {
             return Verdict::Close;
         };
         self.cx.metrics.borrow_mut().counters.received_bytes += bytes.len() as u64;
         session.output.in_flight = unsent.saturating_sub(out.len());
         self.redis().redis_work(connection, &mut session, bytes, out);
         if session.is_over() {
-            self.connections.keep_charged(connection, session.output.memory, 0);
+            self.redis.closed.keep_charged(connection, session.output.memory, 0);
             return Verdict::Close;
         }
         let unsent = session.output.in_flight + out.len();
-        let is_paused = self.connections.redis.must_pause(connection, &mut session, unsent);
+        let is_paused = self.redis.must_pause(connection, &mut session, unsent);
         let verdict = if is_paused { Verdict::Pause } else { Verdict::Keep };
-        self.connections.redis.sessions.insert(connection, session);
+        self.redis.sessions.insert(connection, session);
         verdict
     }
 
@@ -136,7 +136,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         if timeout_nanos == 0 {
             return;
         }
-        let (redis, now) = (&mut self.connections.redis, self.cx.now);
+        let (redis, now) = (&mut self.redis, self.cx.now);
         for (connection, session) in redis.sessions.iter_mut() {
             if !session.is_idle()
                 || session.is_blocked
@@ -155,7 +155,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
 
     /// Lets all connections look at their next commands again, because the schema or the state of the node is another.
     pub(crate) fn review_redis(&mut self, must_close: bool) {
-        let redis = &mut self.connections.redis;
+        let redis = &mut self.redis;
         redis.databases = databases(&self.cx.schema);
         for (connection, session) in redis.sessions.iter_mut() {
             session.is_closing |= must_close;

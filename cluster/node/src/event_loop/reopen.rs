@@ -20,8 +20,8 @@ use futures_channel::oneshot;
 
 use crate::Replication;
 use crate::context::Context;
+use crate::event_loop::clients::Clients;
 use crate::event_loop::writes;
-use crate::frontend::clients::Clients;
 
 /// Pause after the first failure, in nanoseconds; doubled after each further one.
 const PAUSE_NANOS: u64 = 100_000_000;

@@ -18,7 +18,7 @@ use crate::context::admission::WaitStage;
 use crate::context::responder::Responder;
 use crate::context::writes::{Waiting, WriteOrigin};
 use crate::delivery::answer::Answer;
-use crate::frontend::clients::Clients;
+use crate::event_loop::clients::Clients;
 
 /// Answers the writes that have become visible.
 pub(crate) fn answer_visible<D: Disk, R: Runtime>(

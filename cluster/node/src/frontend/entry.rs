@@ -2,8 +2,8 @@
 //! charged to its quota and routed here.
 //!
 //! ```text
-//! handler.rs (native) -+-> admit: count, authorize, audit -> account, charge -> route, route_scan, ... -> replication
-//! redis.rs ------------+
+//! native port -+-> admit: count, authorize, audit -> account, charge -> route, route_scan, ... -> replication
+//! Redis port --+
 //! ```
 //! A Redis command may consist of several requests. It passes [`authorize`] as a whole before the first one begins, so
 //! that a refused command changes nothing. A command that reads or writes in several steps passes [`admit`] for each.
@@ -36,7 +36,6 @@ use crate::delivery::mesh::overloaded;
 use crate::delivery::reply::Target;
 use crate::frontend::access::{self, Action, Denial};
 use crate::frontend::audit::{AuditedClient, PendingChange, Port, Rejection};
-use crate::frontend::native::connections::Connections;
 use crate::metrics::Stage;
 use crate::requests::scan::route_scan;
 
@@ -119,15 +118,13 @@ pub(super) fn demand_of(operation: &Operation<'_>) -> Demand {
     Demand { requests: 1, bytes: bytes as u64, grows: value_size.is_some(), is_page: false }
 }
 
-/// Executes requests, with the shard, its replication, and the connections, whose earlier requests may have
-/// to finish first.
-pub(crate) struct RequestHandler<'a, D: Disk, R: Runtime> {
+/// Passes admitted requests to the replication services, or to the shard that owns their key.
+pub(crate) struct Router<'a, D: Disk, R: Runtime> {
     pub(crate) cx: &'a mut Context<D, R>,
     pub(crate) replication: &'a mut Replication,
-    pub(crate) connections: &'a mut Connections,
 }
 
-impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
+impl<D: Disk, R: Runtime> Router<'_, D, R> {
     /// Executes an admitted operation, or forwards it to the shard that owns its key.
     #[inline]
     pub(super) fn route(
@@ -165,7 +162,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         }
     }
 
-    /// Like [`RequestHandler::route`], but sends a conditional write to the first healthy replica of its key, so that
+    /// Like [`Router::route`], but sends a conditional write to the first healthy replica of its key, so that
     /// one node orders all of them. For Redis clients, which do not know the topology.
     #[inline]
     pub(super) fn route_via_first_replica(
@@ -187,7 +184,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         route_scan(self.replication, self.cx, origin, deadline, scan);
     }
 
-    /// Like [`RequestHandler::route_command`], and writes the outcome of a change to the audit log before the client
+    /// Like [`Router::route_command`], and writes the outcome of a change to the audit log before the client
     /// gets it, or after the client has disconnected.
     pub(super) fn route_audited_command(
         &mut self,

@@ -3,38 +3,34 @@
 //! Invariant: the common cases (a read from memory or cache, a blind write) neither allocate nor start a task.
 
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, Pieces};
+use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
-use annulus_net::server_connection::{Arrival, MemoryBudget, Replies, Ticket};
+use annulus_net::server_connection::{Arrival, Replies, Ticket};
 use annulus_net::wire::batch::{self, Batch};
-use annulus_net::wire::changes::ChangesRequest;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::internal::Watch;
 use annulus_net::wire::operation::Operation;
 use annulus_net::wire::range::OLD_CLIENT;
-use annulus_net::wire::request::{Admin, Refusal, Request};
+use annulus_net::wire::request::{Admin, Request};
 use annulus_net::wire::response::{BatchResults, Failure};
 use annulus_net::wire::scan::{RANGE, Scan};
 use annulus_net::wire::status::Status;
 
 use crate::accounting::quotas::Demand;
-use crate::commands::{self, AdminRequest, ParseError, REDIS_CREATE};
-use crate::delivery::answer::{Answer, ConnectionKey, Origin};
-use crate::delivery::mesh::{FEED_QUERY, REDIS_CHANGE, REDIS_RELAY, with_operation};
-use crate::delivery::reply::Target;
+use crate::commands::{self, AdminRequest, ParseError};
+use crate::delivery::answer::{ConnectionKey, Origin};
 use crate::frontend::BATCH_RESULT_BYTES_MAX;
 use crate::frontend::access::{Action, readable_namespaces};
 use crate::frontend::audit::{AuditedClient, Port};
-use crate::frontend::entry::{RequestHandler, account, admit, authorize, charge, demand_of};
+use crate::frontend::entry::{account, admit, authorize, charge, demand_of};
+use crate::frontend::native::RequestHandler;
 use crate::frontend::native::batch_quota::BatchQuota;
 use crate::frontend::native::connections::{BatchInProgress, BatchReads};
-use crate::frontend::native::in_order::{OperationTiming, ParentRequest};
-use crate::frontend::native::pages::{PageQuery, WaitingPage, request_page};
-use crate::frontend::native::work::{SessionWork, WaitingBatch};
-use crate::frontend::redis::lateness;
-use crate::frontend::redis::route::{receive_from_shard, relay_from_shard};
-use crate::requests::feed;
-use crate::requests::scan::start_scan;
+use crate::frontend::native::in_order::ParentRequest;
+use crate::frontend::native::order::OperationTiming;
+use crate::frontend::native::pages::request_page;
+use crate::frontend::native::waiting_pages::{PageQuery, WaitingPage};
+use crate::frontend::native::work::{SessionWork, WaitingBatch, results_too_big};
 
 impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     /// Handles one request of a connection.
@@ -123,10 +119,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 self.handle_command(connection, replies, ticket, deadline, command);
             }
             Request::Admin(Admin { command, json }) => {
-                let command = match command {
-                    REDIS_CREATE => commands::read(json).map(AdminRequest::RedisCreate),
-                    _ => AdminRequest::parse(command, json),
-                };
+                let command = AdminRequest::parse_from_connection(command, json);
                 self.handle_command(connection, replies, ticket, deadline, command);
             }
             // The connection answers these itself.
@@ -184,70 +177,9 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 }
                 let client = AuditedClient::of(Port::Native, replies.user(), replies.client_ip());
                 let origin = Origin::Connection(connection, ticket);
-                self.route_audited_command(client, origin, deadline, command);
+                self.router().route_audited_command(client, origin, deadline, command);
             }
             Err(denial) => replies.failure(ticket, &denial.failure()),
-        }
-    }
-
-    /// Handles a request that another shard has admitted and forwarded.
-    pub(crate) fn handle_from_shard(
-        &mut self,
-        shard: u32,
-        id: u64,
-        deadline: Instant,
-        opcode: Opcode,
-        body: &Pieces,
-    ) {
-        if matches!(opcode, REDIS_CHANGE | REDIS_RELAY) && self.cx.pauses().is_after_long_pause() {
-            let target = Target::Shard(&mut self.cx.mesh.outbox, shard, id);
-            return target.answer(&Answer::Failure(lateness::refusal()));
-        }
-        if opcode == REDIS_CHANGE {
-            return receive_from_shard(self, shard, id, deadline, &body.value().side_by_side());
-        }
-        if opcode == REDIS_RELAY {
-            return relay_from_shard(self, shard, id, deadline, &body.value().side_by_side());
-        }
-        let context = self.cx.server_info.decode_context();
-        let origin = Origin::Shard { shard, id };
-        let taken = match opcode {
-            Opcode::Admin => {
-                match Request::decode(opcode.request(), &body.value().side_by_side(), &context) {
-                    Ok(Request::Admin(Admin { command, json })) => {
-                        self.route_command(origin, deadline, AdminRequest::parse(command, json));
-                        Ok(())
-                    }
-                    Ok(_) => Err(Refusal::new(Status::BAD_REQUEST, "invalid ADMIN request")),
-                    Err(refusal) => Err(refusal),
-                }
-            }
-            Opcode::Scan => Scan::decode(&body.value().side_by_side()).map(|scan| {
-                start_scan(self.replication, self.cx, origin, deadline, 0, &scan, None)
-            }),
-            FEED_QUERY => {
-                let body = body.value().side_by_side();
-                return feed::serve_query(self.replication, self.cx, origin, deadline, &body);
-            }
-            Opcode::Changes => {
-                ChangesRequest::decode(&body.value().side_by_side()).map(|request| {
-                    feed::begin(self.replication, self.cx, origin, deadline, 0, request)
-                })
-            }
-            _ => with_operation(opcode, body, &context, |operation| {
-                let mut outbox = std::mem::take(&mut self.cx.mesh.outbox);
-                let target = Target::Shard(&mut outbox, shard, id);
-                let taken = operation.map(|operation| self.execute(target, deadline, &operation));
-                outbox.messages.append(&mut self.cx.mesh.outbox.messages);
-                self.cx.mesh.outbox = outbox;
-                taken
-            }),
-        };
-        if let Err(refusal) = taken {
-            let answer = Answer::Failure(refusal.into());
-            self.cx.watched.usage.get_mut().leave();
-            self.cx.count_failure(&answer);
-            Target::Shard(&mut self.cx.mesh.outbox, shard, id).answer(&answer);
         }
     }
 
@@ -335,28 +267,4 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             self.connections.batches.insert(id, waiting);
         }
     }
-}
-
-/// Why a read that has waited may not add to these results.
-pub(crate) fn refusal_of_batch_read(
-    results: &BatchResults,
-    work: &SessionWork,
-    budget: &MemoryBudget,
-) -> Option<Failure<'static>> {
-    if results.size() > BATCH_RESULT_BYTES_MAX {
-        return Some(results_too_big());
-    }
-    // Only batches that began together and found unexpectedly large values get here. None of them could wait for
-    // another to be sent.
-    let what = "the results of concurrent batches on this connection exceed the memory for replies; read the key again";
-    let limit = budget.total().max(2 * BATCH_RESULT_BYTES_MAX);
-    (work.batches > 1 && work.batch_bytes > limit)
-        .then(|| Failure::new(Status::BUSY, what).retry_after(10))
-}
-
-/// The earlier results of the batch have reached the size limit.
-fn results_too_big() -> Failure<'static> {
-    let what =
-        "the results of the batch exceed the size limit: read this key in a separate request";
-    Failure::new(Status::TOO_BIG, what).detail(BATCH_RESULT_BYTES_MAX as u64)
 }

@@ -84,22 +84,19 @@ use crate::Replication;
 use crate::accounting::quotas::Demand;
 use crate::accounting::timing::{Label, TrackingId};
 use crate::context::Context;
-use crate::context::responder::Responder;
-use crate::delivery::answer::{Answer, ConnectionKey, Origin, REDIS_QUEUES, RedisOperationId};
+use crate::delivery::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
 use crate::delivery::reply::Target;
 use crate::frontend::Wires;
-use crate::frontend::access::{Action, Denial};
+use crate::frontend::access::{Action, Authenticator, Denial};
 use crate::frontend::audit::{AuditedClient, Port};
-use crate::frontend::clients::Clients;
-use crate::frontend::entry::{RequestHandler, admit};
-use crate::frontend::native::connections::Connections;
-use crate::frontend::native::sessions::Sessions;
+use crate::frontend::closed::ClosedConnections;
+use crate::frontend::entry::{Router, admit};
 use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::cluster::{EarlierMaps, SeenAvailability};
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::info::Statistics;
 use crate::frontend::redis::input::InputMemory;
-use crate::frontend::redis::operation::{condition_level, get};
+use crate::frontend::redis::operation::{condition_level, get, late_write};
 use crate::frontend::redis::permissions::authorize;
 use crate::frontend::redis::ports::ClusterPorts;
 use crate::frontend::redis::queue::{ChangeQueues, Finished};
@@ -112,6 +109,7 @@ use crate::frontend::redis::transaction::Replay;
 use crate::frontend::redis::transfer::Next;
 use crate::frontend::redis::turns::{ScriptClient, ScriptTurns, Waiter};
 use crate::frontend::reply_memory::ReplyKind;
+use crate::frontend::sessions::Sessions;
 use crate::metadata::redis::DATABASES;
 use crate::metrics::Stage;
 
@@ -122,9 +120,10 @@ const SHARD_OPERATIONS_MAX: u32 = 3072;
 const SWEEP_NANOS: u64 = 100_000_000;
 
 /// The Redis connections of a shard.
-#[derive(Debug)]
 pub(crate) struct RedisConnections {
     pub(crate) sessions: Sessions<RedisSession>,
+    pub(crate) closed: ClosedConnections,
+    gate: Rc<Authenticator>,
     /// Connections with something to do.
     pub(crate) unblocked: Vec<ConnectionKey>,
     turns: ScriptTurns,
@@ -155,9 +154,11 @@ pub(crate) struct RedisConnections {
 }
 
 impl RedisConnections {
-    pub(crate) fn new(budget: MemoryBudget) -> RedisConnections {
+    pub(crate) fn new(budget: MemoryBudget, gate: Rc<Authenticator>) -> RedisConnections {
         RedisConnections {
             sessions: Sessions::default(),
+            closed: ClosedConnections::default(),
+            gate,
             unblocked: Vec::new(),
             turns: ScriptTurns::default(),
             scripts: None,
@@ -186,6 +187,13 @@ impl RedisConnections {
             .into_iter()
             .flatten()
             .min()
+    }
+
+    /// Removes a closed connection, if it is one of these.
+    pub(crate) fn close(&mut self, connection: ConnectionKey) {
+        if let Some(session) = self.sessions.take(connection) {
+            self.closed.keep_charged(connection, session.output.memory, session.output.reads);
+        }
     }
 
     pub(crate) fn start_periodic_work(&mut self, now: Instant) {
@@ -237,13 +245,13 @@ fn check_keys(command: &Command, arguments: Arguments<'_>) -> Result<(), Command
 pub(crate) struct RedisHandler<'a, D: Disk, R: Runtime> {
     pub(crate) cx: &'a mut Context<D, R>,
     pub(crate) replication: &'a mut Replication,
-    pub(crate) connections: &'a mut Connections,
+    pub(crate) connections: &'a mut RedisConnections,
 }
 
 impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
-    fn requests(&mut self) -> RequestHandler<'_, D, R> {
-        let RedisHandler { cx, replication, connections } = self;
-        RequestHandler { cx, replication, connections }
+    #[inline]
+    fn router(&mut self) -> Router<'_, D, R> {
+        Router { cx: self.cx, replication: self.replication }
     }
 
     fn deadline(&self) -> Instant {
@@ -272,15 +280,15 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 &held
             }
         };
-        let (mut at, mut ranges) = (start, std::mem::take(&mut self.connections.redis.ranges));
-        let others = self.connections.redis.under_way - session.under_way;
+        let (mut at, mut ranges) = (start, std::mem::take(&mut self.connections.ranges));
+        let others = self.connections.under_way - session.under_way;
         let operations_max = SHARD_OPERATIONS_MAX.saturating_sub(others).clamp(1, OPERATIONS_MAX);
         let pause_bytes = memory::pause_bytes(self.cx);
         (session.is_blocked, session.output.is_waiting) = (false, false);
         session.input.awaits_reader = false;
         loop {
             while let Some(place) =
-                session.next_ready(&self.connections.redis.memory, operations_max, out)
+                session.next_ready(&self.connections.memory, operations_max, out)
             {
                 self.redis_step(connection, session, place, out);
                 // If it was answered at once, no later answer resumes the command that waits for it.
@@ -345,7 +353,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 Some(used) => {
                     at += used;
                     session.lateness.consume(used, session.next_place());
-                    self.connections.redis.statistics.commands += 1;
+                    self.connections.statistics.commands += 1;
                 }
                 // What it waits for may have its first step to do.
                 None if !session.ready.is_empty() => {}
@@ -359,7 +367,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             true => session.input.keep(held, at),
             false => session.input.keep(received[at..].to_vec(), 0),
         }
-        let redis = &mut self.connections.redis;
+        let redis = &mut *self.connections;
         (redis.ranges, redis.under_way) = (ranges, others + session.under_way);
         session.output.is_overdue = false;
         if !session.output.is_waiting {
@@ -474,7 +482,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             return self.connection_command(session, command, arguments, out);
         }
         if !self.is_admitted(session, command.name) {
-            return refuse(session, out, connection::LOG_IN);
+            return refuse(session, out, error::LOG_IN);
         }
         if session.transaction.is_some() {
             return self.queue_command(session, arguments, out);
@@ -579,14 +587,14 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             admit(handler.cx, Port::Redis, user, Action::Operation(operation))
                 .map_err(Denial::failure)?;
             let target = Target::Redis(&mut take, connection, place);
-            handler.requests().route_via_first_replica(target, deadline, operation);
+            handler.router().route_via_first_replica(target, deadline, operation);
             Ok::<(), Failure<'static>>(())
         };
         let mut is_absent = false;
         let is_late = session.lateness.is_late(place);
         let begun = match &mut step {
-            Step::Change(step) if is_late && step.writes => Err(lateness::refusal()),
-            Step::Flush(_) | Step::Transfer(_) if is_late => Err(lateness::refusal()),
+            Step::Change(step) if is_late && step.writes => Err(late_write()),
+            Step::Flush(_) | Step::Transfer(_) if is_late => Err(late_write()),
             Step::Walk(walk) if walk.needs_contribution() => {
                 let used_slots = session.slot_usage.span(self.cx);
                 listing::request(
@@ -603,7 +611,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 let label = Label::of_namespace(COMMANDS[walk.verb as usize].name, scan.namespace);
                 self.cx.timings.track(&origin, Stage::Queue, label);
                 admit(self.cx, Port::Redis, user, Action::Scan(scan.namespace))
-                    .map(|()| self.requests().route_scan(origin, deadline, &scan))
+                    .map(|()| self.router().route_scan(origin, deadline, &scan))
                     .map_err(Denial::failure)
             }
             Step::Ports => {
@@ -624,7 +632,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                         let client =
                             AuditedClient::of(Port::Redis, user, session.client.caller.from);
                         let command = Ok((**command).clone());
-                        self.requests().route_audited_command(client, origin, deadline, command)
+                        self.router().route_audited_command(client, origin, deadline, command)
                     })
                     .map_err(Denial::failure)
             }
@@ -633,7 +641,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 if session.quota.limits_bytes() {
                     step.meter();
                 }
-                route::submit(&mut self.requests(), origin, deadline, step)
+                route::submit(self, origin, deadline, step)
             }
             Step::Change(step) => {
                 let change = step.change.as_ref().expect("a read keeps its change");
@@ -649,7 +657,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             }
             Step::Watch { keys, at, .. } | Step::Verify { keys, at } => {
                 let (key, database) = (&keys[*at].key, keys[*at].database);
-                match self.connections.redis.databases[usize::from(database)] {
+                match self.connections.databases[usize::from(database)] {
                     Some(namespace) => {
                         let (token, flags) =
                             (self.token(namespace, key), OperationFlags::VERSION_ONLY);
@@ -672,13 +680,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                         Next::Hold { key, nanos } => {
                             let (token, hold) =
                                 (self.token(namespace, key), hold::new(namespace, key, nanos));
-                            route::queue_on_this_node(
-                                &mut self.requests(),
-                                origin,
-                                deadline,
-                                token,
-                                hold,
-                            )
+                            route::queue_on_this_node(self, origin, deadline, token, hold)
                         }
                     }
                 }
@@ -688,7 +690,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 }
             },
             // It has waited for memory. Commands that change the database wait for it.
-            Step::Get { .. } => match self.connections.redis.databases
+            Step::Get { .. } => match self.connections.databases
                 [usize::from(session.client.database)]
             {
                 Some(namespace) => {
@@ -724,11 +726,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         } else if let Some((status, body)) = answer {
             if session.must_await_turn(place) {
                 let waiter = Waiter::Value { connection, place, status, body };
-                return self
-                    .connections
-                    .redis
-                    .turns
-                    .push(ScriptClient::Connection(connection), waiter);
+                return self.connections.turns.push(ScriptClient::Connection(connection), waiter);
             }
             session.answered(place, &Answer::Raw(status, Value::Whole(&body)), out, moment, budget);
         }
@@ -738,10 +736,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     #[inline]
     pub(crate) fn resume(&mut self, wires: &mut dyn Wires) -> bool {
         cluster::note_lost_nodes(self);
-        if self.connections.redis.periodic_at.is_some_and(|at| at <= self.cx.now) {
+        if self.connections.periodic_at.is_some_and(|at| at <= self.cx.now) {
             self.do_periodic_work(wires);
         }
-        let redis = &self.connections.redis;
+        let redis = &*self.connections;
         let has_waiters =
             !(redis.reading.is_empty() && redis.waiting.is_empty() && redis.queues.is_empty());
         if has_waiters || redis.has_work() {
@@ -749,14 +747,14 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         }
         self.note_scripts();
         script::begin_iteration();
-        info::turn(self.cx, &mut self.connections.redis);
+        info::turn(self.cx, &mut *self.connections);
         false
     }
 
     #[cold]
     fn do_periodic_work(&mut self, wires: &dyn Wires) {
         let has_more = cluster::fetch_earlier_maps(self) | self.invalidate_broadcasts(wires);
-        self.connections.redis.periodic_at = has_more.then(|| self.cx.now.after_nanos(SWEEP_NANOS));
+        self.connections.periodic_at = has_more.then(|| self.cx.now.after_nanos(SWEEP_NANOS));
     }
 
     #[inline(never)]
@@ -765,17 +763,17 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let mut worked = memory::check_inputs(self, wires);
         self.note_scripts();
         script::begin_iteration();
-        if !self.connections.redis.turns.is_empty() {
+        if !self.connections.turns.is_empty() {
             self.give_turns(wires);
             worked = true;
         }
-        for connection in std::mem::take(&mut self.connections.redis.unblocked) {
+        for connection in std::mem::take(&mut self.connections.unblocked) {
             worked |= self.resume_connection(connection, wires);
         }
         let mut finished = Vec::new();
-        worked |= queue::run(&mut self.requests(), &mut finished);
+        worked |= queue::run(self, &mut finished);
         self.deliver(finished, wires);
-        info::turn(self.cx, &mut self.connections.redis);
+        info::turn(self.cx, &mut *self.connections);
         self.note_scripts();
         worked
     }
@@ -793,23 +791,28 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
 
     /// Continues the work that waits for scripts to run again, as far as the time of this loop iteration allows.
     fn give_turns(&mut self, wires: &mut dyn Wires) {
-        self.connections.redis.queues.expire_after_pause(self.cx);
-        while let Some(waiter) = self.connections.redis.turns.pop() {
+        self.connections.queues.expire_after_pause(self.cx);
+        while let Some(waiter) = self.connections.turns.pop() {
             match waiter {
                 Waiter::Command(connection) => {
-                    if let Some(session) = self.connections.redis.sessions.get_mut(connection) {
+                    if let Some(session) = self.connections.sessions.get_mut(connection) {
                         session.awaits_turn = false;
                     }
                     self.resume_connection(connection, wires);
                 }
                 Waiter::Value { connection, place, status, body } => {
                     let answer = Answer::Raw(status, Value::Whole(&body));
-                    let mut clients = Clients { connections: &mut *self.connections, wires };
-                    clients.answer_redis(ReplyContext::of(self.cx), connection, place, &answer);
+                    self.connections.pass_on(
+                        wires,
+                        ReplyContext::of(self.cx),
+                        connection,
+                        place,
+                        &answer,
+                    );
                 }
                 Waiter::Queue(id) => {
                     let mut finished = Vec::new();
-                    queue::take_turn(&mut self.requests(), id, &mut finished);
+                    queue::take_turn(self, id, &mut finished);
                     self.deliver(finished, wires);
                 }
             }
@@ -818,7 +821,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
 
     /// Returns false if the connection has been closed since it was listed.
     fn resume_connection(&mut self, connection: ConnectionKey, wires: &mut dyn Wires) -> bool {
-        let Some(mut session) = self.connections.redis.sessions.take(connection) else {
+        let Some(mut session) = self.connections.sessions.take(connection) else {
             return false;
         };
         let (mut nowhere, unsent) = (Vec::new(), wires.unsent(connection));
@@ -827,55 +830,17 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         self.redis_work(connection, &mut session, &[], out);
         if session.is_over() {
             wires.close(connection);
-            self.connections.keep_charged(connection, session.output.memory, 0);
+            self.connections.closed.keep_charged(connection, session.output.memory, 0);
         } else {
-            self.connections.redis.sessions.insert(connection, session);
+            self.connections.sessions.insert(connection, session);
         }
         true
     }
 
     fn deliver(&mut self, finished: Vec<Finished>, wires: &mut dyn Wires) {
-        let mut clients = Clients { connections: &mut *self.connections, wires };
         for change in finished {
-            change.deliver(|origin, answer| clients.answer(self.cx, origin, answer));
-        }
-    }
-}
-
-impl Clients<'_> {
-    /// Passes the answer to an operation of a Redis connection on.
-    pub(crate) fn answer_redis(
-        &mut self,
-        moment: ReplyContext,
-        connection: ConnectionKey,
-        place: RedisOperationId,
-        answer: &Answer<'_>,
-    ) {
-        let redis = &mut self.connections.redis;
-        if connection == REDIS_QUEUES {
-            return redis.queues.answered(place, answer);
-        }
-        let mut session = redis.sessions.get_mut(connection);
-        if session.as_mut().is_some_and(|it| it.must_await_turn(place)) {
-            let (status, body) = answer.to_bytes();
-            let waiter = Waiter::Value { connection, place, status, body };
-            return redis.turns.push(ScriptClient::Connection(connection), waiter);
-        }
-        redis.under_way = redis.under_way.saturating_sub(1);
-        // The connection may have been closed since the operation began.
-        let Some(session) = session else {
-            return self.connections.note_abandoned(connection);
-        };
-        let mut nowhere = Vec::new();
-        let unsent = session.output.is_listed.then(|| self.wires.unsent(connection));
-        let out = self.wires.out(connection).unwrap_or(&mut nowhere);
-        session.output.in_flight = unsent.map_or(0, |unsent| unsent.saturating_sub(out.len()));
-        session.answered(place, answer, out, moment, &redis.memory.budget);
-        session.settle(&redis.memory, session.output.in_flight + out.len());
-        memory::list_output(&mut redis.reading, connection, session);
-        // The answers to one connection often follow each other.
-        if session.has_work() && redis.unblocked.last() != Some(&connection) {
-            redis.unblocked.push(connection);
+            change
+                .deliver(|origin, answer| self.connections.answer(self.cx, wires, origin, answer));
         }
     }
 }

@@ -9,27 +9,26 @@ use annulus_net::server_connection::Purpose;
 use crate::context::Context;
 use crate::frontend::Wires;
 use crate::frontend::native::connections::Connections;
+use crate::frontend::redis::RedisConnections;
 
 /// To be called every 500 ms. Returns whether a connection was closed.
 #[cold]
 pub(crate) fn disconnect_slow_readers<D: Disk, R: Runtime>(
     connections: &mut Connections,
+    redis: &mut RedisConnections,
     cx: &Context<D, R>,
     wires: &mut dyn Wires,
 ) -> bool {
-    let Connections { sessions, redis, closed, .. } = connections;
     let mut is_needed = cx.memory().has_line(Purpose::Expected) || !cx.memory().keeps_reply(0);
     let mut slow = Vec::new();
-    for (connection, session) in sessions.iter_mut() {
+    for (connection, session) in connections.sessions.iter_mut() {
         is_needed |= session.work.is_starved();
         slow.extend(session.work.replies.is_slow().then_some(connection));
     }
     for (connection, session) in redis.sessions.iter_mut() {
         slow.extend(session.is_slow_reader(cx.now).then_some(connection));
     }
-    for closed in closed {
-        slow.extend(closed.memory.is_slow().then_some(closed.connection));
-    }
+    slow.extend(connections.closed.slow_readers().chain(redis.closed.slow_readers()));
     if !is_needed || slow.is_empty() {
         return false;
     }
@@ -41,6 +40,7 @@ pub(crate) fn disconnect_slow_readers<D: Disk, R: Runtime>(
     for connection in slow {
         wires.abort(connection);
         connections.close(connection);
+        redis.close(connection);
     }
     true
 }

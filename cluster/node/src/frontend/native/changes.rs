@@ -10,8 +10,10 @@ use crate::accounting::quotas::Demand;
 use crate::delivery::answer::ConnectionKey;
 use crate::frontend::access::Action;
 use crate::frontend::audit::Port;
-use crate::frontend::entry::{RequestHandler, account, admit, charge};
-use crate::frontend::native::pages::{PageQuery, WaitingPage, request_page};
+use crate::frontend::entry::{account, admit, charge};
+use crate::frontend::native::RequestHandler;
+use crate::frontend::native::pages::request_page;
+use crate::frontend::native::waiting_pages::{PageQuery, WaitingPage};
 use crate::frontend::native::work::SessionWork;
 
 /// Begins a request of a connection, or refuses it.

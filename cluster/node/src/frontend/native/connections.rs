@@ -1,4 +1,4 @@
-//! The client connections of a shard server: received bytes, output that waits for the socket, and timeouts.
+//! The native connections of a shard server: received bytes, output that waits for the socket, and timeouts.
 //!
 //! Invariant: a connection whose output must be watched is listed once. Answers to a closed connection are
 //! dropped.
@@ -20,21 +20,17 @@ use crate::context::memory::NO_MEMORY;
 use crate::delivery::answer::{ConnectionKey, Origin};
 use crate::frontend::Wires;
 use crate::frontend::access::Authenticator;
-use crate::frontend::native::in_order::OperationTiming;
-use crate::frontend::native::pages::Reservations;
-use crate::frontend::native::sessions::{Session, Sessions};
+use crate::frontend::closed::ClosedConnections;
+use crate::frontend::native::order::OperationTiming;
+use crate::frontend::native::sessions::Session;
+use crate::frontend::native::waiting_pages::Reservations;
 use crate::frontend::native::watches::Watches;
-use crate::frontend::redis::RedisConnections;
-use crate::frontend::reply_memory::{ReplyMemory, Usage};
-use crate::frontend::throttle::Throttle;
+use crate::frontend::sessions::Sessions;
 
 /// Most bytes of long answers in the output buffers of all connections together.
 const OUTPUT_BYTES: usize = 16 << 20;
 /// Minimum share of one connection: a frame.
 const OUTPUT_BYTES_MIN: usize = 32 << 10;
-
-/// Checks after which a closed connection's reads count as ended: the answers of its batches no longer find it.
-const CLOSED_SWEEPS_MAX: u32 = 2;
 
 /// A batch with unfinished operations.
 #[derive(Debug)]
@@ -48,16 +44,6 @@ pub(crate) struct BatchInProgress {
     pub(crate) read_bytes: usize,
     pub(crate) timing: OperationTiming,
     pub(crate) reads: BatchReads,
-}
-
-/// A closed connection whose replies still take memory.
-pub(crate) struct ClosedConnection {
-    pub(crate) connection: ConnectionKey,
-    pub(crate) memory: ReplyMemory,
-    /// Its reads that are still under way. Their replies stay reserved.
-    reads: u32,
-    /// Checks of the connections since it was closed.
-    sweeps: u32,
 }
 
 /// The reads of an unfinished batch, so that one whose answer finds no memory can be repeated.
@@ -85,7 +71,7 @@ impl BatchReads {
 
 /// The connections of a shard, and their state between two loop iterations.
 pub(crate) struct Connections {
-    pub(crate) sessions: Sessions,
+    pub(crate) sessions: Sessions<Session>,
     /// Connections that are moving to another shard.
     pub(crate) moving: BTreeMap<ConnectionKey, u32>,
     /// Connections whose output must be watched.
@@ -99,18 +85,13 @@ pub(crate) struct Connections {
     pub(crate) budget: MemoryBudget,
     pub(crate) node_ips: NodeIps,
     pub(crate) reservations: Reservations,
-    /// Closed connections whose reads are under way, or whose sockets still have replies to send.
-    pub(crate) closed: Vec<ClosedConnection>,
+    pub(crate) closed: ClosedConnections,
     pub(crate) batches: BTreeMap<usize, BatchInProgress>,
     pub(crate) next_batch: usize,
     /// Who may connect.
     pub(crate) gate: Rc<Authenticator>,
     /// Whether operations of a connection on one key take effect in their order.
     pub(crate) keeps_order: bool,
-    /// Connections that speak the Redis protocol.
-    pub(crate) redis: RedisConnections,
-    /// Connections of both protocols that are paused because quotas refuse their requests.
-    pub(crate) throttle: Throttle,
     /// `None` unless keys are watched.
     pub(crate) watches: Option<Box<Watches>>,
 }
@@ -124,27 +105,15 @@ impl Connections {
             holding: Vec::new(),
             unblocked: Vec::new(),
             undeferred: Vec::new(),
-            budget: budget.clone(),
+            budget,
             node_ips: NodeIps::default(),
             reservations: Reservations::default(),
-            closed: Vec::new(),
+            closed: ClosedConnections::default(),
             batches: BTreeMap::new(),
             next_batch: 0,
             gate,
             keeps_order: true,
-            redis: RedisConnections::new(budget),
-            throttle: Throttle::default(),
             watches: None,
-        }
-    }
-
-    /// Lets a connection continue after its pause in [`Throttle`].
-    pub(crate) fn end_throttling(&mut self, connection: ConnectionKey, wires: &mut dyn Wires) {
-        match self.sessions.get_mut(connection) {
-            // It is resumed when its answers have been sent.
-            Some(session) if session.paused => {}
-            Some(_) => wires.resume(connection),
-            None => self.redis.unblocked.push(connection),
         }
     }
 
@@ -167,8 +136,6 @@ impl Connections {
         self.moving.remove(&connection);
         if let Some(session) = self.sessions.take(connection) {
             self.forget(connection, *session);
-        } else if let Some(session) = self.redis.sessions.take(connection) {
-            self.keep_charged(connection, session.output.memory, session.output.reads);
         }
     }
 
@@ -181,49 +148,7 @@ impl Connections {
             watches.forget(connection);
         }
         let reads = session.work.order.reads();
-        self.keep_charged(connection, session.work.replies, reads);
-    }
-
-    /// Keeps the replies of a closed connection charged until its reads have ended and its socket is empty.
-    pub(crate) fn keep_charged(
-        &mut self,
-        connection: ConnectionKey,
-        mut memory: ReplyMemory,
-        reads: u32,
-    ) {
-        memory.stop_waiting();
-        if memory.needs_checks() {
-            self.closed.push(ClosedConnection { connection, memory, reads, sweeps: 0 });
-        }
-    }
-
-    /// A request of a closed connection has ended.
-    #[cold]
-    pub(crate) fn note_abandoned(&mut self, connection: ConnectionKey) {
-        if let Some(closed) = self.closed.iter_mut().find(|it| it.connection == connection) {
-            closed.reads = closed.reads.saturating_sub(1);
-        }
-    }
-
-    /// Gives back the memory that closed connections no longer need.
-    #[inline]
-    pub(crate) fn settle_closed(&mut self, wires: &dyn Wires) {
-        if !self.closed.is_empty() {
-            self.settle_each_closed(wires);
-        }
-    }
-
-    #[cold]
-    fn settle_each_closed(&mut self, wires: &dyn Wires) {
-        self.closed.retain_mut(|ClosedConnection { connection, memory, reads, sweeps }| {
-            let is_reading = *reads > 0 && *sweeps < CLOSED_SWEEPS_MAX;
-            let expected = if is_reading { memory.expected_bytes() } else { 0 };
-            memory.settle(
-                &self.budget,
-                Usage { unsent: wires.unsent(*connection), partial: 0, expected },
-            );
-            memory.needs_checks()
-        });
+        self.closed.keep_charged(connection, session.work.replies, reads);
     }
 
     /// Lists a connection if some of its operations are held.
@@ -345,7 +270,7 @@ impl Connections {
     ) -> bool {
         let mut worked = false;
         cx.metrics.borrow_mut().counters.logins_refused = self.gate.refused();
-        self.closed.iter_mut().for_each(|closed| closed.sweeps += 1);
+        self.closed.note_sweep();
         let mut ending = Vec::new();
         for (connection, session) in self.sessions.iter_mut() {
             session.wire.note_use(cx.now);

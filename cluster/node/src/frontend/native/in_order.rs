@@ -20,13 +20,13 @@ use crate::delivery::answer::{Answer, ConnectionKey, Origin, QueueNumber};
 use crate::delivery::mesh::with_operation;
 use crate::delivery::reply::Target;
 use crate::frontend::Wires;
-use crate::frontend::entry::{RequestHandler, account};
-use crate::frontend::handler::refusal_of_batch_read;
+use crate::frontend::entry::account;
+use crate::frontend::native::RequestHandler;
 use crate::frontend::native::connections::Connections;
-use crate::frontend::native::order::{Access, Held};
+use crate::frontend::native::order::{Access, Held, OperationTiming};
 use crate::frontend::native::pages::begin_pages;
 use crate::frontend::native::sessions::Session;
-use crate::frontend::native::work::SessionWork;
+use crate::frontend::native::work::{SessionWork, refusal_of_batch_read};
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
 
@@ -36,14 +36,6 @@ pub(crate) enum ParentRequest<'a> {
     Single(Ticket),
     /// A batch: its results, its id, and the index of the operation.
     Batch(&'a mut BatchResults, usize, u32),
-}
-
-/// The deadline of an operation, and its position among long requests.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct OperationTiming {
-    pub(crate) deadline: Instant,
-    /// How many long requests had begun on the connection before it.
-    pub(crate) longs_before: u64,
 }
 
 /// Why an operation is held.
@@ -161,7 +153,11 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 let before = replies.in_flight();
                 let charged =
                     (ticket.account() != 0).then(|| (ticket.account(), replies.output_size()));
-                self.route(Target::Connection(replies, connection, ticket), deadline, operation);
+                self.router().route(
+                    Target::Connection(replies, connection, ticket),
+                    deadline,
+                    operation,
+                );
                 if let Some((account, size)) = charged {
                     let response_size = (replies.output_size() - size).saturating_sub(HEADER_SIZE);
                     self.cx.watched.quotas.charge_response(account, response_size);
@@ -172,7 +168,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 let (before, size) = (results.remaining(), results.size());
                 let verb = operation.opcode();
                 let target = Target::Batch(&mut *results, batch, index, verb, number);
-                self.route(target, deadline, operation);
+                self.router().route(target, deadline, operation);
                 if verb == Opcode::Get && results.remaining() != before {
                     replies.note_read(results.size() - size);
                     work.batch_bytes += results.size() - size;

@@ -424,3 +424,11 @@ impl KeyQueue {
         self.running == 0 || (access != Access::Exclusive && access == self.access)
     }
 }
+
+/// The deadline of an operation, and its position among long requests.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OperationTiming {
+    pub(crate) deadline: Instant,
+    /// How many long requests had begun on the connection before it.
+    pub(crate) longs_before: u64,
+}

@@ -17,14 +17,14 @@ use annulus_net::wire::response::{Failure, ReadReply, decode_failure};
 use annulus_net::wire::status::{Class, Status};
 
 use crate::context::pending::TaggedReply;
-use crate::context::responder::Responder;
 use crate::delivery::answer::{Answer, ConnectionKey, Origin};
 use crate::delivery::reply::Target;
 use crate::frontend::Wires;
 use crate::frontend::access::Action;
 use crate::frontend::audit::Port;
-use crate::frontend::clients::Clients;
-use crate::frontend::entry::{RequestHandler, account, admit, authorize, charge, demand_of};
+use crate::frontend::clients::NativeClients;
+use crate::frontend::entry::{account, admit, authorize, charge, demand_of};
+use crate::frontend::native::RequestHandler;
 use crate::frontend::native::watches::Watches;
 use crate::frontend::native::watches::table::{KeyName, LiveValue, Waiter};
 use crate::metadata::namespaces::Mode;
@@ -162,7 +162,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             let target = Target::Held(&mut answer, reads.add(Rc::clone(&name)));
             match first_replica {
                 Some(to) => self.replication.send_to(self.cx, target, to, deadline, 0, &get),
-                None => self.route(target, deadline, &get),
+                None => self.router().route(target, deadline, &get),
             }
             if let Some((origin, status, body)) = answer {
                 self.answer_all(wires, vec![origin], &Answer::Raw(status, body.value()));
@@ -199,7 +199,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     fn answer_all(&mut self, wires: &mut dyn Wires, origins: Vec<Origin>, answer: &Answer<'_>) {
         for origin in origins {
             self.cx.watched.usage.get_mut().leave();
-            Clients { connections: self.connections, wires }.answer(self.cx, origin, answer);
+            NativeClients { connections: self.connections, wires }.answer(self.cx, origin, answer);
         }
     }
 }

@@ -9,10 +9,12 @@
 use std::collections::VecDeque;
 
 use annulus_net::server_connection::{Charge, MemoryBudget, Purpose, Replies, Ticket};
+use annulus_net::wire::response::{BatchResults, Failure};
+use annulus_net::wire::status::Status;
 
-use crate::frontend::native::in_order::OperationTiming;
-use crate::frontend::native::order::KeyOrder;
-use crate::frontend::native::pages::WaitingPage;
+use crate::frontend::BATCH_RESULT_BYTES_MAX;
+use crate::frontend::native::order::{KeyOrder, OperationTiming};
+use crate::frontend::native::waiting_pages::WaitingPage;
 use crate::frontend::reply_memory::{Demand, ReplyKind, ReplyMemory, Turn, Usage, WINDOW_BYTES};
 
 /// Memory of a request or an operation of a batch that waits, apart from its body, in bytes.
@@ -180,4 +182,28 @@ impl SessionWork {
     pub(crate) fn needs_checks(&self) -> bool {
         self.replies.needs_checks() || !self.pages.is_empty()
     }
+}
+
+/// Why a read that has waited may not add to these results.
+pub(crate) fn refusal_of_batch_read(
+    results: &BatchResults,
+    work: &SessionWork,
+    budget: &MemoryBudget,
+) -> Option<Failure<'static>> {
+    if results.size() > BATCH_RESULT_BYTES_MAX {
+        return Some(results_too_big());
+    }
+    // Only batches that began together and found unexpectedly large values get here. None of them could wait for
+    // another to be sent.
+    let what = "the results of concurrent batches on this connection exceed the memory for replies; read the key again";
+    let limit = budget.total().max(2 * BATCH_RESULT_BYTES_MAX);
+    (work.batches > 1 && work.batch_bytes > limit)
+        .then(|| Failure::new(Status::BUSY, what).retry_after(10))
+}
+
+/// The earlier results of the batch have reached the size limit.
+pub(crate) fn results_too_big() -> Failure<'static> {
+    let what =
+        "the results of the batch exceed the size limit: read this key in a separate request";
+    Failure::new(Status::TOO_BIG, what).detail(BATCH_RESULT_BYTES_MAX as u64)
 }

@@ -419,6 +419,25 @@ pub(super) fn entry_of(values: &[ValueRef<'_>]) -> Entry {
     values.first().map(stored).unwrap_or_default()
 }
 
+/// A change, as its connection knows it.
+#[derive(Debug)]
+pub(crate) struct ChangeStep {
+    /// `None` once a queue of this node has it.
+    pub(super) change: Option<Change>,
+    pub(super) writes: bool,
+    pub(super) returns_data: bool,
+    /// Number of replies that the client waits for.
+    pub(super) replies: usize,
+    /// It writes a value that depends on the old one, or it was held behind such a change. See `route.rs`.
+    pub(super) needs_first_replica: bool,
+    /// It was sent to the queue of another node.
+    pub(super) is_forwarded: bool,
+    /// See [`Change::is_metered`].
+    pub(super) is_metered: bool,
+    /// With [`Framing::Sized`]: the commands of the transaction, and `None` for each one that is in the change.
+    pub(super) transaction: Vec<Option<OwnedArguments>>,
+}
+
 #[cfg(test)]
 mod tests {
     use annulus_engine::model::Token;

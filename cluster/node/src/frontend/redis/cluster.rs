@@ -78,7 +78,7 @@ pub(super) fn live_nodes<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) 
 /// The nodes that are up.
 pub(super) fn members<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> Vec<Member> {
     let (welcome, live) = (&handler.cx.server_info.welcome, live_nodes(handler));
-    let ports = &handler.connections.redis.ports;
+    let ports = &handler.connections.ports;
     let member = |node: &Node| {
         let (host, port) = address::split(&node.address)?;
         let (id, is_own) = (NodeId(node.id.0), node.id == welcome.node);
@@ -131,14 +131,14 @@ pub(crate) struct SeenAvailability {
 /// Records the remaining nodes as a map when a node goes down. ioredis forgets such a node without reading the map.
 #[inline]
 pub(super) fn note_lost_nodes<D: Disk, R: Runtime>(handler: &mut RedisHandler<'_, D, R>) {
-    let Some(seen) = handler.connections.redis.seen_availability else { return };
+    let Some(seen) = handler.connections.seen_availability else { return };
     let changes = handler.cx.health().availability_changes();
     let node_count = handler.cx.server_info.welcome.nodes.len();
     if (changes, node_count) == (seen.changes, seen.node_count) {
         return;
     }
     let live_count = live_nodes(handler).ids().len();
-    handler.connections.redis.seen_availability =
+    handler.connections.seen_availability =
         Some(SeenAvailability { changes, node_count, live_count });
     let has_clients = handler.cx.network.map_readers.lock().maps().next().is_some();
     if has_clients && live_count < seen.live_count && has_majority(handler) {
@@ -160,7 +160,7 @@ pub(crate) enum EarlierMaps {
 pub(super) fn fetch_earlier_maps<D: Disk, R: Runtime>(
     handler: &mut RedisHandler<'_, D, R>,
 ) -> bool {
-    let state = Rc::clone(&handler.connections.redis.earlier_maps);
+    let state = Rc::clone(&handler.connections.earlier_maps);
     let is_due = matches!(state.get(), EarlierMaps::Missing(at) if at <= handler.cx.now);
     if !is_due || !has_majority(handler) {
         return state.get() != EarlierMaps::Known;

@@ -15,24 +15,23 @@ use annulus_net::redis::table::{Command, Verb};
 
 use crate::frontend::access::{NO_LOGIN, RedisRule, redis_rule};
 use crate::frontend::audit::{AuditedClient, Port};
-use crate::frontend::redis::change::{Change, Framing, returns_data};
-use crate::frontend::redis::error::CommandError;
+use crate::frontend::redis::change::{Change, ChangeStep, Framing, returns_data};
+use crate::frontend::redis::error::{CommandError, LOG_IN};
 use crate::frontend::redis::info::{self, VERSION};
-use crate::frontend::redis::permissions::authorize_read;
+use crate::frontend::redis::permissions::{self, authorize_read};
 use crate::frontend::redis::session::{Access, RedisSession};
-use crate::frontend::redis::step::{ChangeStep, Step};
+use crate::frontend::redis::step::Step;
 use crate::frontend::redis::table::{self, TableEntry};
 use crate::frontend::redis::transaction::{
     NO_MEMORY, NOT_ATOMIC, Replay, Transaction, Watched, keys_to_watch,
 };
 use crate::frontend::redis::{
-    Begun, RedisHandler, cluster, own_slots, permissions, ports, quota, refuse, scripting, tracking,
+    Begun, RedisHandler, cluster, own_slots, ports, quota, refuse, scripting, tracking,
 };
 use crate::metadata::map_readers::library_id;
 use crate::metadata::redis::DATABASES;
 use crate::metadata::upgrade::Feature;
 
-pub(super) const LOG_IN: &str = "NOAUTH Authentication required.";
 const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 /// The only subscription: a client of .NET waits for it, and nothing is ever published there.
 const SUBSCRIPTION: &[u8] = b"__Booksleeve_MasterChanged";
@@ -212,7 +211,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Verb::Client if is_client("tracking") => {
                 let result = tracking::configure(&mut session.tracking, arguments);
                 if session.tracking.as_ref().is_some_and(|it| it.is_broadcast()) {
-                    self.connections.redis.start_periodic_work(self.cx.now);
+                    self.connections.start_periodic_work(self.cx.now);
                 }
                 result.map(|()| "OK")
             }
@@ -374,7 +373,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             let what = "EXECABORT a transaction that writes after WATCH must watch and access one key only";
             return discard(session, out, what);
         }
-        let databases = &self.connections.redis.databases;
+        let databases = &self.connections.databases;
         if session
             .watched
             .iter()
@@ -408,7 +407,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Ok(None) => return Begun::Later,
             Err(what) => return discard(session, out, &what.to_string()),
         };
-        let (token, memory) = (self.token(namespace, key), &self.connections.redis.memory);
+        let (token, memory) = (self.token(namespace, key), &self.connections.memory);
         let access = if plan.writes { Access::Change } else { Access::Read };
         let commands = session.transaction.iter().flat_map(|it| &it.commands);
         let reads = commands.zip(&plan.accesses).filter(|(arguments, command)| {
@@ -485,7 +484,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Verb::Client => client(session, arguments, out),
             Verb::Info => {
                 let sections: Vec<&[u8]> = arguments.from(1).iter().collect();
-                let text = info::text(self.cx, &mut self.connections.redis, session, &sections);
+                let text = info::text(self.cx, &mut *self.connections, session, &sections);
                 session.reply(out, |reply| reply.text(&text));
             }
             Verb::Time => {

@@ -43,7 +43,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if self.awaits_schema(session) {
             return None;
         }
-        self.connections.redis.databases[usize::from(database)]
+        self.connections.databases[usize::from(database)]
     }
 
     /// The reply to `WAIT`: how many nodes, besides one, have every acknowledged write of every database.
@@ -58,7 +58,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             };
             level.of(replicas.min(nodes))
         };
-        let databases = self.connections.redis.databases.iter().flatten();
+        let databases = self.connections.databases.iter().flatten();
         let namespaces = databases.filter_map(|id| self.cx.schema.resolve(*id));
         usize::from(namespaces.map(acknowledgements).fold(nodes, u8::min).saturating_sub(1))
     }
@@ -136,7 +136,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if !session.is_idle() || self.awaits_schema(session) {
             return Begun::Later;
         }
-        let (all, own) = (&self.connections.redis.databases, usize::from(session.client.database));
+        let (all, own) = (&self.connections.databases, usize::from(session.client.database));
         let databases = if command.verb == Verb::Flushall { &all[..] } else { &all[own..=own] };
         let mut names = Vec::new();
         for namespace in databases.iter().flatten().filter_map(|id| self.cx.schema.get(*id)) {

@@ -2,8 +2,6 @@
 
 use annulus_engine::model::limits::KEY_SIZE_MAX;
 
-use crate::frontend::redis::transaction::WATCHED_MAX;
-
 /// A refusal of a whole command, which has changed nothing.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CommandError {
@@ -48,3 +46,8 @@ pub(super) enum CommandError {
     #[error("{0}")]
     CreationFailed(String),
 }
+
+/// Most keys that a connection watches: 16 MiB if all have the largest size.
+pub(super) const WATCHED_MAX: usize = 4096;
+
+pub(super) const LOG_IN: &str = "NOAUTH Authentication required.";

@@ -14,11 +14,10 @@ use futures_channel::oneshot;
 
 use crate::delivery::answer::Origin;
 use crate::forward::Route;
-use crate::frontend::entry::RequestHandler;
 use crate::frontend::redis::change::Change;
 use crate::frontend::redis::key_command::{HOLD, KeyCommand};
-use crate::frontend::redis::message;
 use crate::frontend::redis::transfer::HOLD_NANOS_MAX;
+use crate::frontend::redis::{RedisHandler, message};
 use crate::health::abilities::{PRESENT, TAKES_FORWARDS};
 use crate::metadata::upgrade::Feature;
 
@@ -37,12 +36,12 @@ pub(super) fn nanos_of(change: &Change) -> Option<u64> {
 
 /// Sends a hold from the key's shard to the other nodes, and ignores their replies.
 pub(super) fn spread<D: Disk, R: Runtime>(
-    requests: &mut RequestHandler<'_, D, R>,
+    requests: &mut RedisHandler<'_, D, R>,
     token: Token,
     hold: &Change,
     deadline: Instant,
 ) {
-    let RequestHandler { cx, replication, .. } = requests;
+    let RedisHandler { cx, replication, .. } = requests;
     if !cx.schema.has(Feature::Holds) {
         return;
     }

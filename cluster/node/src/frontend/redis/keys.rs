@@ -13,13 +13,13 @@ use annulus_net::redis::table::{Command, Verb};
 use annulus_net::wire::fields::{OperationFlags, Ttl};
 
 use crate::delivery::answer::{ConnectionKey, RedisOperationId};
-use crate::frontend::redis::change::{BlindSet, Change};
+use crate::frontend::redis::change::{BlindSet, Change, ChangeStep};
 use crate::frontend::redis::operation::get;
 use crate::frontend::redis::permissions::authorize_read;
 use crate::frontend::redis::session::{
     Access, OPERATIONS_MAX, PART_BYTES, RedisSession, Shape, WRITTEN_BYTES_MAX,
 };
-use crate::frontend::redis::step::{ChangeStep, Step};
+use crate::frontend::redis::step::Step;
 use crate::frontend::redis::{Begun, RedisHandler, refuse, route, single_key};
 use crate::frontend::reply_memory::ReplyKind;
 
@@ -96,8 +96,8 @@ pub(super) fn on_keys<D: Disk, R: Runtime>(
         - written_bytes;
     if !keys.iter().all(|(_, token)| session.admits(*token, access, is_alone))
         || (verb == Verb::Mget && !handler.may_read(session, ReplyKind::Droppable, out))
-        || !session.try_enter(&handler.connections.redis.memory, cost)
-        || !session.try_write(&handler.connections.redis.memory, written_bytes)
+        || !session.try_enter(&handler.connections.memory, cost)
+        || !session.try_write(&handler.connections.memory, written_bytes)
     {
         return Begun::Later;
     }

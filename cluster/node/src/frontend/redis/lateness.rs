@@ -4,16 +4,9 @@
 //! received by the end of the pause's backlog are consumed, however busy it stays.
 
 use annulus_engine::model::Instant;
-use annulus_net::wire::response::Failure;
-use annulus_net::wire::status::Status;
 
-use crate::context::pause::{PauseDetector, WAS_PAUSED};
+use crate::context::pause::PauseDetector;
 use crate::delivery::answer::RedisOperationId;
-
-/// The answer to a late write.
-pub(crate) fn refusal() -> Failure<'static> {
-    Failure::new(Status::EXPIRED, WAS_PAUSED)
-}
 
 /// Tracks whether a connection's next commands were received before a pause of the shard ended.
 #[derive(Debug, Default)]

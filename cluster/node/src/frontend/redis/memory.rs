@@ -12,7 +12,6 @@ use crate::context::Context;
 use crate::context::memory::NO_MEMORY;
 use crate::delivery::answer::ConnectionKey;
 use crate::frontend::Wires;
-use crate::frontend::native::connections::Connections;
 use crate::frontend::redis::session::RedisSession;
 use crate::frontend::redis::transaction::Replay;
 use crate::frontend::redis::{RedisConnections, RedisHandler, input};
@@ -78,8 +77,7 @@ pub(super) fn check_inputs<D: Disk, R: Runtime>(
     handler: &mut RedisHandler<'_, D, R>,
     wires: &mut dyn Wires,
 ) -> bool {
-    let RedisConnections { waiting, sessions, unblocked, memory, .. } =
-        &mut handler.connections.redis;
+    let RedisConnections { waiting, sessions, unblocked, memory, .. } = &mut *handler.connections;
     for connection in waiting.iter() {
         if let Some(session) = sessions.get_mut(*connection).filter(|it| it.under_way == 0) {
             session.input.end_writes();
@@ -122,7 +120,7 @@ pub(super) fn pass_on_reply_memory<D: Disk, R: Runtime>(
     wires: &dyn Wires,
 ) {
     let (now, timeout_nanos) = (handler.cx.now, handler.deadline().nanos_since(handler.cx.now));
-    let Connections { redis, budget, .. } = handler.connections;
+    let (redis, budget) = (&mut *handler.connections, handler.cx.memory());
     for connection in &redis.reading {
         if let Some(session) = redis.sessions.get_mut(*connection) {
             session.settle(&redis.memory, wires.unsent(*connection));

@@ -7,6 +7,10 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::VALUE_SIZE_CEILING;
 use annulus_engine::model::{NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
+use annulus_net::redis::change::SetOptions;
+use annulus_net::redis::expiry::Unit;
+use annulus_net::redis::request::Arguments;
+use annulus_net::redis::table::Verb;
 use annulus_net::wire::fields::{Condition, Level, OnceId, OperationFlags};
 use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
 use annulus_net::wire::response::{self, Failure};
@@ -14,6 +18,7 @@ use annulus_net::wire::status::{Class, Status};
 
 use crate::context::Context;
 use crate::context::idempotency::InternalWriter;
+use crate::context::pause::WAS_PAUSED;
 use crate::delivery::answer::Answer;
 use crate::frontend::redis::ttl;
 use crate::metadata::namespaces::Mode;
@@ -159,4 +164,34 @@ pub(super) fn error_of(failure: &Failure<'_>) -> String {
         (_, Class::MayBeApplied) => format!("UNCERTAIN the write may have happened: {text}"),
         _ => format!("ERR {text}"),
     }
+}
+
+/// The options of a valid command that stores a string and does not return or keep anything of the old value, and
+/// the index of the string.
+#[inline]
+pub(super) fn plain_set(
+    verb: Verb,
+    arguments: Arguments<'_>,
+    now_ms: u64,
+) -> Option<(SetOptions, usize)> {
+    match verb {
+        Verb::Set => {
+            let options = SetOptions::parse(&arguments, now_ms).ok()?;
+            (!options.if_present && !options.gets && !options.keeps_ttl).then_some((options, 2))
+        }
+        Verb::Setnx | Verb::Msetnx => {
+            Some((SetOptions { if_absent: true, ..SetOptions::default() }, 2))
+        }
+        Verb::Setex | Verb::Psetex => {
+            let unit = Unit { is_seconds: verb == Verb::Setex, is_moment: false };
+            let expiry_ms = unit.moment(arguments.get(2), now_ms).ok().filter(|it| *it > now_ms)?;
+            Some((SetOptions { expiry_ms: Some(expiry_ms), ..SetOptions::default() }, 3))
+        }
+        _ => None,
+    }
+}
+
+/// The answer to a late write.
+pub(crate) fn late_write() -> Failure<'static> {
+    Failure::new(Status::EXPIRED, WAS_PAUSED)
 }

@@ -27,8 +27,8 @@ use crate::frontend::entry;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::extended::{ExtendedCommand, ExtendedVerb};
+use crate::frontend::redis::operation::plain_set;
 use crate::frontend::redis::session::RedisSession;
-use crate::frontend::redis::single_key::plain_set;
 use crate::frontend::redis::slowlog::Slowlog;
 use crate::frontend::redis::table::{self, TableEntry};
 use crate::frontend::redis::transaction::{Transaction, selected_database};
@@ -154,7 +154,7 @@ pub(super) fn authorize_queued<D: Disk, R: Runtime>(
     if command.class == Class::Connection {
         return Ok(());
     }
-    let mut all = handler.connections.redis.databases.iter().flatten().peekable();
+    let mut all = handler.connections.databases.iter().flatten().peekable();
     if command.verb == Verb::Flushall && all.peek().is_some() {
         return all.try_for_each(|namespace| authorize(handler.cx, session, command, *namespace));
     }
@@ -208,7 +208,7 @@ fn existing_database<D: Disk, R: Runtime>(
     session: &RedisSession,
     database: u8,
 ) -> Result<Option<NamespaceId>, CommandError> {
-    let namespace = handler.connections.redis.databases[usize::from(database)];
+    let namespace = handler.connections.databases[usize::from(database)];
     if namespace.is_none() && handler.cx.schema.by_name(&namespace_of(database)).is_none() {
         handler.authorize_creation(session, database)?;
     }

@@ -57,7 +57,7 @@ impl ClusterPorts {
 
 /// Whether the slot map can be returned without a [`request`].
 pub(super) fn are_current<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> bool {
-    let valid = handler.connections.redis.ports.reported.borrow().valid;
+    let valid = handler.connections.ports.reported.borrow().valid;
     handler.cx.network.topology.is_alone()
         || valid.is_some_and(|(map, until)| map == map_version(handler) && handler.cx.now < until)
 }
@@ -65,7 +65,7 @@ pub(super) fn are_current<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>)
 /// Requests the ports, and answers `origin` when all nodes have replied or the time is up.
 pub(super) fn request<D: Disk, R: Runtime>(handler: &mut RedisHandler<'_, D, R>, origin: Origin) {
     let (now, network) = (handler.cx.now, &handler.cx.network);
-    let first = *handler.connections.redis.ports.first_requested.get_or_insert(now);
+    let first = *handler.connections.ports.first_requested.get_or_insert(now);
     let mut others = network.topology.nodes().iter().filter(|it| it.id != network.topology.own());
     if now.nanos_since(first) < DIAL_NANOS_MAX && others.any(|it| network.peers.is_dialling(it.id))
     {
@@ -77,8 +77,7 @@ pub(super) fn request<D: Disk, R: Runtime>(handler: &mut RedisHandler<'_, D, R>,
         });
         return;
     }
-    let (map, reported) =
-        (map_version(handler), Rc::clone(&handler.connections.redis.ports.reported));
+    let (map, reported) = (map_version(handler), Rc::clone(&handler.connections.ports.reported));
     let (cx, Replication { forwards, .. }) = (&mut *handler.cx, &mut *handler.replication);
     let are_known =
         cx.network.peers.linked().all(|node| reported.borrow().by_node.contains_key(&node));

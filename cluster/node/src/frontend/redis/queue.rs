@@ -36,7 +36,6 @@ use crate::context::idempotency::InternalWriter;
 use crate::context::pause::WAS_PAUSED;
 use crate::delivery::answer::{Answer, Origin, REDIS_QUEUES, RedisOperationId};
 use crate::delivery::reply::Target;
-use crate::frontend::entry::RequestHandler;
 use crate::frontend::redis::change::{Change, ReplyContext, entry_of, version_of};
 use crate::frontend::redis::operation::{
     Expected, UNEXPECTED, Write, condition_level, get, idempotency_key, is_exact, with_decoded,
@@ -44,7 +43,7 @@ use crate::frontend::redis::operation::{
 use crate::frontend::redis::route::FORWARDED_BYTES_MAX;
 use crate::frontend::redis::ttl::StartedTtl;
 use crate::frontend::redis::turns::{ScriptClient, Waiter};
-use crate::frontend::redis::{hold, script, watch};
+use crate::frontend::redis::{RedisHandler, hold, script, watch};
 use crate::metadata::namespaces::Mode;
 use crate::metadata::upgrade::Feature;
 
@@ -254,7 +253,7 @@ impl ChangeQueues {
     fn resume<D: Disk, R: Runtime>(
         &mut self,
         id: QueueId,
-        requests: &mut RequestHandler<'_, D, R>,
+        requests: &mut RedisHandler<'_, D, R>,
         finished: &mut Vec<Finished>,
     ) {
         let line = if self.starved.is_empty() { Line::Empty } else { Line::Behind };
@@ -278,7 +277,7 @@ impl ChangeQueues {
         &mut self,
         id: QueueId,
         line: Line,
-        requests: &mut RequestHandler<'_, D, R>,
+        requests: &mut RedisHandler<'_, D, R>,
         finished: &mut Vec<Finished>,
     ) -> bool {
         let queue = self.queues.get_mut(&id).expect("a queue is removed only here");
@@ -286,7 +285,7 @@ impl ChangeQueues {
             Some(Wait::Memory) => return true,
             Some(Wait::Until(until)) => _ = self.paused.insert((until, id)),
             Some(Wait::Turn(client)) => {
-                requests.connections.redis.turns.push(client, Waiter::Queue(id));
+                requests.connections.turns.push(client, Waiter::Queue(id));
             }
             None if queue.in_flight.is_some() => {}
             None => {
@@ -326,14 +325,14 @@ impl ChangeQueues {
 /// Continues the queues that are ready, and adds the changes that have ended to `finished`. Returns whether there were
 /// such queues.
 pub(super) fn run<D: Disk, R: Runtime>(
-    requests: &mut RequestHandler<'_, D, R>,
+    requests: &mut RedisHandler<'_, D, R>,
     finished: &mut Vec<Finished>,
 ) -> bool {
-    if requests.connections.redis.queues.is_empty() {
+    if requests.connections.queues.is_empty() {
         return false;
     }
     // Operations that are answered at once do not come back through `answered`.
-    let mut all = std::mem::take(&mut requests.connections.redis.queues);
+    let mut all = std::mem::take(&mut requests.connections.queues);
     all.expire_after_pause(requests.cx);
     while let Some((until, id)) = all.paused.first().copied()
         && until <= requests.cx.now
@@ -355,21 +354,20 @@ pub(super) fn run<D: Disk, R: Runtime>(
         worked = true;
     }
     all.release(requests.cx.memory(), &finished[before..]);
-    requests.connections.redis.queues = all;
+    requests.connections.queues = all;
     worked
 }
 
 /// Continues a queue whose turn to run scripts has come, and adds the changes that have ended to `finished`.
 pub(super) fn take_turn<D: Disk, R: Runtime>(
-    requests: &mut RequestHandler<'_, D, R>,
+    requests: &mut RedisHandler<'_, D, R>,
     id: QueueId,
     finished: &mut Vec<Finished>,
 ) {
-    let (mut all, before) =
-        (std::mem::take(&mut requests.connections.redis.queues), finished.len());
+    let (mut all, before) = (std::mem::take(&mut requests.connections.queues), finished.len());
     all.resume(id, requests, finished);
     all.release(requests.cx.memory(), &finished[before..]);
-    requests.connections.redis.queues = all;
+    requests.connections.queues = all;
 }
 
 /// The changes of one key. Different keys with the same token share a queue, but never a batch.
@@ -423,7 +421,7 @@ impl Queue {
     fn advance<D: Disk, R: Runtime>(
         &mut self,
         line: Line,
-        requests: &mut RequestHandler<'_, D, R>,
+        requests: &mut RedisHandler<'_, D, R>,
         finished: &mut Vec<Finished>,
     ) -> Option<Wait> {
         let (now, namespace) = (requests.cx.now, self.id.1);
@@ -597,7 +595,7 @@ impl Queue {
         self.changes.iter().take(count_max).take_while(fits)
     }
 
-    fn read<D: Disk, R: Runtime>(&mut self, requests: &mut RequestHandler<'_, D, R>) {
+    fn read<D: Disk, R: Runtime>(&mut self, requests: &mut RedisHandler<'_, D, R>) {
         let (token, namespace) = self.id;
         let count = self.batch(BATCH_MAX).count();
         let has_value = self.batch(BATCH_MAX).any(|it| it.change.needs_value());
@@ -612,7 +610,7 @@ impl Queue {
     /// among the first `valid`, for which `base` is recent enough.
     fn apply<D: Disk, R: Runtime>(
         &mut self,
-        requests: &mut RequestHandler<'_, D, R>,
+        requests: &mut RedisHandler<'_, D, R>,
         base: Option<Base>,
         (valid, count_max): (usize, usize),
         line: Line,
@@ -712,7 +710,7 @@ impl Queue {
     /// Begins an operation for the first `count` changes. Returns its outcome if there is one already.
     fn begin<D: Disk, R: Runtime>(
         &self,
-        requests: &mut RequestHandler<'_, D, R>,
+        requests: &mut RedisHandler<'_, D, R>,
         count: usize,
         operation: &Operation<'_>,
     ) -> Option<Outcome> {
@@ -727,7 +725,9 @@ impl Queue {
         requests.cx.admission.took();
         let target = Target::Redis(&mut take, REDIS_QUEUES, place);
         let timings = Rc::clone(&requests.cx.timings);
-        timings.within_tracked(|| requests.route_via_first_replica(target, deadline, operation));
+        timings.within_tracked(|| {
+            requests.router().route_via_first_replica(target, deadline, operation)
+        });
         outcome
     }
 

@@ -5,10 +5,9 @@
 //! bytes that it generates are charged when it ends.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, NamespaceId};
+use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
 use annulus_net::redis::table::{COMMANDS, Class, Command, Verb};
@@ -17,77 +16,13 @@ use annulus_net::wire::status::Status;
 
 use crate::accounting::quotas::{Account, Demand};
 use crate::context::Context;
-use crate::delivery::answer::ConnectionKey;
 use crate::frontend::access::{self, Action};
 use crate::frontend::entry;
-use crate::frontend::redis::key_command::EVAL_WITHOUT_GROWTH;
 use crate::frontend::redis::operation::error_of;
 use crate::frontend::redis::session::RedisSession;
-use crate::frontend::redis::table::{self, TableEntry};
+use crate::frontend::redis::table::{self, TableEntry, may_grow};
 use crate::frontend::redis::transaction::selected_database;
 use crate::frontend::redis::{Begun, RedisHandler, refuse};
-
-/// The quota state of a connection.
-#[derive(Debug, Default)]
-pub(crate) struct SessionQuota {
-    pub(crate) connection: Option<ConnectionKey>,
-    /// The account of the database that the commands under way use, if it has a limit.
-    pub(super) account: Option<Rc<Account>>,
-    /// The command is part of a transaction that was checked as a whole.
-    pub(super) is_checked: bool,
-    /// No command on a limited database begins before this time: `throttle.rs`.
-    paused_until: Instant,
-}
-
-impl SessionQuota {
-    /// Charges a command that has begun.
-    #[inline]
-    pub(super) fn charge(&self, demand: impl FnOnce() -> Demand) {
-        if let Some(account) = &self.account {
-            account.charge(demand());
-        }
-    }
-
-    /// Whether the database of the commands under way has a limit on bytes per second.
-    #[inline]
-    pub(super) fn limits_bytes(&self) -> bool {
-        self.account.as_ref().is_some_and(|account| account.quota.bytes_per_second > 0)
-    }
-
-    /// Over the storage quota, turns a script that may write into one that may only delete.
-    pub(super) fn restrict(&self, arguments: OwnedArguments) -> OwnedArguments {
-        let is_full = self.account.as_ref().is_some_and(|account| account.is_full());
-        if !is_full || !arguments.as_ref().get(0).eq_ignore_ascii_case(b"eval") {
-            return arguments;
-        }
-        let mut restricted = OwnedArguments::default();
-        restricted.push(EVAL_WITHOUT_GROWTH);
-        arguments.as_ref().from(1).iter().for_each(|argument| restricted.push(argument));
-        restricted
-    }
-}
-
-/// Whether the command with this name, which writes, may add stored bytes.
-pub(super) fn may_grow(name: &str) -> bool {
-    !matches!(
-        name,
-        "del"
-            | "delifeq"
-            | "expire"
-            | "expireat"
-            | "flushall"
-            | "flushdb"
-            | "getdel"
-            | "getex"
-            | "hdel"
-            | "persist"
-            | "pexpire"
-            | "pexpireat"
-            | "rename"
-            | "renamenx"
-            | "unlink"
-    )
-}
 
 /// What a command with this number of keys is charged.
 pub(super) fn demand(key_count: usize, arguments: Arguments<'_>) -> Demand {
@@ -158,7 +93,7 @@ pub(super) fn check_transaction<D: Disk, R: Runtime>(
         if command.is_some_and(|it| it.class == Class::Connection) {
             let selected = selected_database(arguments).filter(|_| !session.client.is_of_cluster);
             database = selected.unwrap_or(database);
-        } else if let Some(namespace) = handler.connections.redis.databases[usize::from(database)]
+        } else if let Some(namespace) = handler.connections.databases[usize::from(database)]
             && let Some(account) = entry::account(handler.cx, namespace)
             && is_permitted(handler.cx, session, command, namespace)
         {
@@ -200,7 +135,7 @@ fn check_account<D: Disk, R: Runtime>(
     }
     let failure = account.check(now, grows).err()?;
     let connection = session.quota.connection.expect("it was set when the connection was accepted");
-    if let Some(until) = handler.connections.throttle.refused(now, connection, 1) {
+    if let Some(until) = handler.cx.watched.throttle.refused(now, connection, 1) {
         session.quota.paused_until = until;
     }
     Some(refuse(session, out, &error_with_delay(&failure)))

@@ -21,6 +21,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::Ttl;
+use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::operation::{Operation, Put, WriteOptions};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
@@ -33,12 +34,10 @@ use crate::delivery::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
 use crate::delivery::mesh::{REDIS_CHANGE, REDIS_RELAY, overloaded};
 use crate::delivery::reply::Target;
 use crate::forward::Route;
-use crate::frontend::entry::RequestHandler;
-use crate::frontend::redis::change::{BlindSet, Change};
+use crate::frontend::redis::change::{BlindSet, Change, ChangeStep};
 use crate::frontend::redis::message::{self, RedisWrite};
-use crate::frontend::redis::operation::{idempotency_key, is_exact};
-use crate::frontend::redis::step::ChangeStep;
-use crate::frontend::redis::{RedisConnections, input};
+use crate::frontend::redis::operation::{idempotency_key, is_exact, late_write};
+use crate::frontend::redis::{RedisConnections, RedisHandler, input};
 use crate::health::abilities::TAKES_REDIS_CHANGES;
 use crate::metadata::upgrade::Feature;
 use crate::metrics::Stage;
@@ -87,12 +86,12 @@ pub(super) fn needs_consensus<D: Disk, R: Runtime>(cx: &Context<D, R>, set: &Bli
 /// # Errors
 /// Why the change has not started.
 pub(super) fn submit<D: Disk, R: Runtime>(
-    requests: &mut RequestHandler<'_, D, R>,
+    requests: &mut RedisHandler<'_, D, R>,
     mut origin: Origin,
     deadline: Instant,
     step: &mut ChangeStep,
 ) -> Result<(), Failure<'static>> {
-    let RequestHandler { cx, replication, connections } = requests;
+    let RedisHandler { cx, replication, connections } = requests;
     let mut change = step.change.take().expect("a change is kept until a queue has accepted it");
     let token = Token::of(change.namespace, &change.key, cx.server_info.welcome.hash_seed);
     let has_yielded = std::mem::take(&mut change.yields);
@@ -113,7 +112,7 @@ pub(super) fn submit<D: Disk, R: Runtime>(
             && change.replaces_value()
             && cx.network.topology.is_near(route.node);
         let sent = if change.yields && shard == cx.map.own() {
-            connections.redis.queues.push(token, change.clone(), origin, cx.now, deadline)
+            connections.queues.push(token, change.clone(), origin, cx.now, deadline)
         } else if shard == cx.map.own() {
             let mut body = cx.network.buffers.take();
             message::encode(&mut body, token, &change);
@@ -142,16 +141,16 @@ pub(super) fn submit<D: Disk, R: Runtime>(
 /// Sends a change to the queue on the key's shard of this node.
 #[inline]
 pub(super) fn queue_on_this_node<D: Disk, R: Runtime>(
-    requests: &mut RequestHandler<'_, D, R>,
+    requests: &mut RedisHandler<'_, D, R>,
     origin: Origin,
     deadline: Instant,
     token: Token,
     change: Change,
 ) -> Result<(), Failure<'static>> {
-    let RequestHandler { cx, connections, .. } = requests;
+    let RedisHandler { cx, connections, .. } = requests;
     let shard = cx.map.shard_of(token);
     let sent = if shard == cx.map.own() {
-        connections.redis.queues.push(token, change, origin, cx.now, deadline)
+        connections.queues.push(token, change, origin, cx.now, deadline)
     } else {
         let body = cx.mesh.outbox.body(|body| message::encode(body, token, &change));
         cx.forward(shard, REDIS_CHANGE, body, deadline, origin)
@@ -180,16 +179,35 @@ fn remote_queue<D: Disk, R: Runtime>(
     })
 }
 
+/// Handles a write that another shard of this node has sent with one of the two opcodes for that.
+pub(crate) fn handle_from_shard<D: Disk, R: Runtime>(
+    requests: &mut RedisHandler<'_, D, R>,
+    shard: u32,
+    id: u64,
+    deadline: Instant,
+    opcode: Opcode,
+    body: &[u8],
+) {
+    if requests.cx.pauses().is_after_long_pause() {
+        let target = Target::Shard(&mut requests.cx.mesh.outbox, shard, id);
+        target.answer(&Answer::Failure(late_write()));
+    } else if opcode == REDIS_RELAY {
+        relay_from_shard(requests, shard, id, deadline, body);
+    } else {
+        receive_from_shard(requests, shard, id, deadline, body);
+    }
+}
+
 /// Forwards a change of another shard of this node to the key's first replica. This shard may know better which
 /// replicas are healthy, so it chooses again, and queues the change itself if it chooses no other node.
-pub(crate) fn relay_from_shard<D: Disk, R: Runtime>(
-    requests: &mut RequestHandler<'_, D, R>,
+fn relay_from_shard<D: Disk, R: Runtime>(
+    requests: &mut RedisHandler<'_, D, R>,
     shard: u32,
     id: u64,
     deadline: Instant,
     body: &[u8],
 ) {
-    let RequestHandler { cx, replication, .. } = requests;
+    let RedisHandler { cx, replication, .. } = requests;
     let (token, namespace, label) =
         message::decode_target(body).expect("a shard of this node has encoded it");
     let origin = Origin::Shard { shard, id };
@@ -208,7 +226,7 @@ pub(crate) fn relay_from_shard<D: Disk, R: Runtime>(
 /// effect, and its connection must [`submit`] it as a change.
 #[inline]
 pub(super) fn replicated_set<D: Disk, R: Runtime>(
-    requests: &mut RequestHandler<'_, D, R>,
+    requests: &mut RedisHandler<'_, D, R>,
     (connection, place): (ConnectionKey, RedisOperationId),
     deadline: Instant,
     token: Token,
@@ -218,7 +236,7 @@ pub(super) fn replicated_set<D: Disk, R: Runtime>(
     if requests.cx.may_hedge() {
         return set(requests, (connection, place), deadline, token, blind, take);
     }
-    let RequestHandler { cx, replication, .. } = requests;
+    let RedisHandler { cx, replication, .. } = requests;
     // Nodes of these format versions expect the end of a TTL.
     let blind = match blind.ttl {
         Ttl::Millis(ttl_ms) => BlindSet { ttl: Ttl::At(cx.wall.as_millis() + ttl_ms), ..blind },
@@ -248,7 +266,7 @@ pub(super) fn replicated_set<D: Disk, R: Runtime>(
 /// Begins an admitted SET of a connection of this shard on this node. `take` gets the answer if there is one at once.
 #[inline]
 pub(super) fn set<D: Disk, R: Runtime>(
-    requests: &mut RequestHandler<'_, D, R>,
+    requests: &mut RedisHandler<'_, D, R>,
     (connection, place): (ConnectionKey, RedisOperationId),
     deadline: Instant,
     token: Token,
@@ -265,14 +283,14 @@ pub(super) fn set<D: Disk, R: Runtime>(
                 answer => take(answer),
             };
             let target = Target::Redis(&mut take, connection, place);
-            requests.execute(target, deadline, put);
+            requests.router().execute(target, deadline, put);
         }
         if !must_wait {
             return;
         }
         let change = Change::set(set);
         track(requests.cx, &origin, &change);
-        requests.connections.redis.queues.push(token, change, origin, requests.cx.now, deadline)
+        requests.connections.queues.push(token, change, origin, requests.cx.now, deadline)
     } else {
         requests.cx.timings.track(&origin, Stage::Shard, Label::new("put", set.namespace, set.key));
         let body = requests.cx.mesh.outbox.body(|body| message::encode_set(body, token, set));
@@ -284,8 +302,8 @@ pub(super) fn set<D: Disk, R: Runtime>(
 }
 
 /// Begins a write that another shard of this node has admitted.
-pub(crate) fn receive_from_shard<D: Disk, R: Runtime>(
-    requests: &mut RequestHandler<'_, D, R>,
+fn receive_from_shard<D: Disk, R: Runtime>(
+    requests: &mut RedisHandler<'_, D, R>,
     shard: u32,
     id: u64,
     deadline: Instant,
@@ -298,7 +316,7 @@ pub(crate) fn receive_from_shard<D: Disk, R: Runtime>(
         RedisWrite::Set(set) if let Some(put) = own_put(requests, token, set) => {
             let mut answer = None;
             let target = Target::Held(&mut answer, Origin::Shard { shard, id });
-            requests.execute(target, deadline, &put);
+            requests.router().execute(target, deadline, &put);
             match answer {
                 None => return,
                 Some((_, Status::BUSY, _)) => Change::set(set),
@@ -312,13 +330,7 @@ pub(crate) fn receive_from_shard<D: Disk, R: Runtime>(
     };
     let origin = Origin::Shard { shard, id };
     track(requests.cx, &origin, &change);
-    if requests
-        .connections
-        .redis
-        .queues
-        .push(token, change, origin, requests.cx.now, deadline)
-        .is_err()
-    {
+    if requests.connections.queues.push(token, change, origin, requests.cx.now, deadline).is_err() {
         let target = Target::Shard(&mut requests.cx.mesh.outbox, shard, id);
         target.answer(&Answer::Failure(overloaded()));
     }
@@ -370,7 +382,7 @@ pub(crate) fn receive_from_node<'a, D: Disk, R: Runtime>(
 /// The put for a SET on a key of this shard, unless the SET should be queued.
 #[inline]
 fn own_put<'a, D: Disk, R: Runtime>(
-    requests: &mut RequestHandler<'_, D, R>,
+    requests: &mut RedisHandler<'_, D, R>,
     token: Token,
     set: BlindSet<'a>,
 ) -> Option<Operation<'a>> {
@@ -379,7 +391,7 @@ fn own_put<'a, D: Disk, R: Runtime>(
     {
         return None;
     }
-    direct_put(requests.cx, &mut requests.connections.redis, token, set)
+    direct_put(requests.cx, &mut *requests.connections, token, set)
 }
 
 /// The same for a key without proposals. `None` if the SET would overtake a queued change, or wait for another SET.

@@ -89,7 +89,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
 
     /// Invalidates all keys of the connections that track in `BCAST` mode. Returns whether there are any.
     pub(super) fn invalidate_broadcasts(&mut self, wires: &dyn Wires) -> bool {
-        let (redis, mut has_any) = (&mut self.connections.redis, false);
+        let (redis, mut has_any) = (&mut *self.connections, false);
         for (connection, session) in redis.sessions.iter_mut() {
             let Some(tracking) = session.tracking.as_mut().filter(|it| it.is_broadcast()) else {
                 continue;

@@ -45,7 +45,7 @@ pub(super) fn request<D: Disk, R: Runtime>(
     origin: Origin,
     request: &ScriptRequest,
 ) {
-    let scripts = handler.connections.redis.scripts.as_ref().expect("the command was accepted");
+    let scripts = handler.connections.scripts.as_ref().expect("the command was accepted");
     let (scripts, cx) = (Arc::clone(scripts.shared()), &mut *handler.cx);
     let Replication { forwards, .. } = &mut *handler.replication;
     let (deadline, json) =

@@ -21,8 +21,7 @@ use crate::delivery::answer::ConnectionKey;
 use crate::frontend::access::{self, Action};
 use crate::frontend::audit::{AuditedClient, Port, Subject};
 use crate::frontend::redis::change::{Change, ReplyContext};
-use crate::frontend::redis::connection::LOG_IN;
-use crate::frontend::redis::error::CommandError;
+use crate::frontend::redis::error::{CommandError, LOG_IN};
 use crate::frontend::redis::extended::{ExtendedCommand, ExtendedVerb, KeyCountError};
 use crate::frontend::redis::key_command::KeyCommand;
 use crate::frontend::redis::permissions::{
@@ -75,10 +74,9 @@ pub(super) fn begin<D: Disk, R: Runtime>(
     arguments: Arguments<'_>,
     out: &mut Vec<u8>,
 ) -> Begun {
-    if script::must_yield() && uses_lua(&mut handler.connections.redis.scripts, command, arguments)
-    {
+    if script::must_yield() && uses_lua(&mut handler.connections.scripts, command, arguments) {
         if !std::mem::replace(&mut session.awaits_turn, true) {
-            let turns = &mut handler.connections.redis.turns;
+            let turns = &mut handler.connections.turns;
             turns.push(ScriptClient::Connection(connection), Waiter::Command(connection));
         }
         return Begun::Later;
@@ -228,7 +226,7 @@ fn queue<D: Disk, R: Runtime>(
     arguments: Arguments<'_>,
     out: &mut Vec<u8>,
 ) -> Result<Begun, Refusal> {
-    let scripts = &mut handler.connections.redis.scripts;
+    let scripts = &mut handler.connections.scripts;
     // Later commands of the transaction may name the script. EXEC reports an error of the text.
     if command.verb == ExtendedVerb::Script
         && arguments.get(1).eq_ignore_ascii_case(b"load")
@@ -268,7 +266,7 @@ fn execute<D: Disk, R: Runtime>(
     {
         return Ok(outcome);
     }
-    let resolved = match resolve(&mut handler.connections.redis.scripts, command, arguments) {
+    let resolved = match resolve(&mut handler.connections.scripts, command, arguments) {
         Err(Refusal::NoScript) if fetches(handler.cx, session, arguments.get(1)) => {
             return Ok(Begun::Later);
         }
@@ -297,7 +295,7 @@ fn execute<D: Disk, R: Runtime>(
         });
         return Ok(Begun::Yes);
     };
-    let (token, memory) = (handler.token(namespace, key), &handler.connections.redis.memory);
+    let (token, memory) = (handler.token(namespace, key), &handler.connections.memory);
     if !session.has_room_for_change(memory, token, access, resolved.size()) {
         return Ok(Begun::Later);
     }
@@ -332,7 +330,7 @@ fn manage<D: Disk, R: Runtime>(
     arguments: Arguments<'_>,
     out: &mut Vec<u8>,
 ) -> Result<Begun, Refusal> {
-    let scripts = handler.connections.redis.scripts.as_mut().ok_or(Refusal::Disabled)?;
+    let scripts = handler.connections.scripts.as_mut().ok_or(Refusal::Disabled)?;
     let rest = arguments.from(2);
     match arguments.get(1).to_ascii_lowercase().as_slice() {
         b"load" if rest.len() != 1 => return Err(Refusal::Arity("script|load")),

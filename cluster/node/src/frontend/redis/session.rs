@@ -14,23 +14,26 @@ use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 use std::net::IpAddr;
 use std::ops::Range;
+use std::rc::Rc;
 
 use ahash::AHashMap;
-use annulus_engine::model::{NamespaceId, Token};
+use annulus_engine::model::{Instant, NamespaceId, Token};
 use annulus_net::redis::reply::Reply;
+use annulus_net::redis::request::OwnedArguments;
 use annulus_net::server_connection::{Caller, MemoryBudget, User};
 use annulus_net::wire::status::Status;
 
-use crate::delivery::answer::{Answer, RedisOperationId};
-use crate::frontend::redis::change::{Change, REPLY_BYTES_MAX, ReplyContext};
+use crate::accounting::quotas::{Account, Demand};
+use crate::delivery::answer::{Answer, ConnectionKey, RedisOperationId};
+use crate::frontend::redis::change::{Change, ChangeStep, REPLY_BYTES_MAX, ReplyContext};
 use crate::frontend::redis::cluster::MapVersion;
 use crate::frontend::redis::error_code::ErrorCode;
 use crate::frontend::redis::input::Input;
+use crate::frontend::redis::key_command::EVAL_WITHOUT_GROWTH;
 use crate::frontend::redis::output::Output;
-use crate::frontend::redis::quota::SessionQuota;
 use crate::frontend::redis::redirect::SlotUsage;
 use crate::frontend::redis::script::{self, Digest};
-use crate::frontend::redis::step::{ChangeStep, SessionEffects, Step, reply_to_get};
+use crate::frontend::redis::step::{SessionEffects, Step, reply_to_get};
 use crate::frontend::redis::tracking::KeyTracking;
 use crate::frontend::redis::transaction::{Replay, Transaction, Watched, add_watched};
 use crate::frontend::reply_memory::{ReplyKind, WINDOW_BYTES};
@@ -627,6 +630,46 @@ fn gather(shape: Shape, slot: Slot, out: &mut Vec<u8>) {
         (_, Some(error)) => reply.out.extend_from_slice(error),
         (Shape::AllOk, None) => reply.simple("OK"),
         (_, None) => reply.count(parts.filter(|part| *part == b":1\r\n").count()),
+    }
+}
+
+/// The quota state of a connection.
+#[derive(Debug, Default)]
+pub(crate) struct SessionQuota {
+    pub(crate) connection: Option<ConnectionKey>,
+    /// The account of the database that the commands under way use, if it has a limit.
+    pub(super) account: Option<Rc<Account>>,
+    /// The command is part of a transaction that was checked as a whole.
+    pub(super) is_checked: bool,
+    /// No command on a limited database begins before this time: `throttle.rs`.
+    pub(super) paused_until: Instant,
+}
+
+impl SessionQuota {
+    /// Charges a command that has begun.
+    #[inline]
+    pub(super) fn charge(&self, demand: impl FnOnce() -> Demand) {
+        if let Some(account) = &self.account {
+            account.charge(demand());
+        }
+    }
+
+    /// Whether the database of the commands under way has a limit on bytes per second.
+    #[inline]
+    pub(super) fn limits_bytes(&self) -> bool {
+        self.account.as_ref().is_some_and(|account| account.quota.bytes_per_second > 0)
+    }
+
+    /// Over the storage quota, turns a script that may write into one that may only delete.
+    pub(super) fn restrict(&self, arguments: OwnedArguments) -> OwnedArguments {
+        let is_full = self.account.as_ref().is_some_and(|account| account.is_full());
+        if !is_full || !arguments.as_ref().get(0).eq_ignore_ascii_case(b"eval") {
+            return arguments;
+        }
+        let mut restricted = OwnedArguments::default();
+        restricted.push(EVAL_WITHOUT_GROWTH);
+        arguments.as_ref().from(1).iter().for_each(|argument| restricted.push(argument));
+        restricted
     }
 }
 

@@ -6,8 +6,6 @@
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, Token};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::change::SetOptions;
-use annulus_net::redis::expiry::Unit;
 use annulus_net::redis::request::Arguments;
 use annulus_net::redis::table::{Command, Verb};
 use annulus_net::wire::fields::{OperationFlags, Ttl};
@@ -18,38 +16,13 @@ use annulus_net::wire::status::Status;
 use crate::delivery::answer::{Answer, ConnectionKey, RedisOperationId};
 use crate::delivery::reply::Target;
 use crate::frontend::redis::change::{BlindSet, Change, ReplyContext, returns_data};
-use crate::frontend::redis::operation::get;
+use crate::frontend::redis::operation::{get, late_write, plain_set};
 use crate::frontend::redis::permissions::authorize_read;
 use crate::frontend::redis::session::{Access, RedisSession};
 use crate::frontend::redis::step::Step;
 use crate::frontend::redis::ttl::{self, StartedTtl};
-use crate::frontend::redis::{Begun, RedisHandler, lateness, refuse, route};
+use crate::frontend::redis::{Begun, RedisHandler, refuse, route};
 use crate::frontend::reply_memory::ReplyKind;
-
-/// The options of a valid command that stores a string and does not return or keep anything of the old value, and
-/// the index of the string.
-#[inline]
-pub(super) fn plain_set(
-    verb: Verb,
-    arguments: Arguments<'_>,
-    now_ms: u64,
-) -> Option<(SetOptions, usize)> {
-    match verb {
-        Verb::Set => {
-            let options = SetOptions::parse(&arguments, now_ms).ok()?;
-            (!options.if_present && !options.gets && !options.keeps_ttl).then_some((options, 2))
-        }
-        Verb::Setnx | Verb::Msetnx => {
-            Some((SetOptions { if_absent: true, ..SetOptions::default() }, 2))
-        }
-        Verb::Setex | Verb::Psetex => {
-            let unit = Unit { is_seconds: verb == Verb::Setex, is_moment: false };
-            let expiry_ms = unit.moment(arguments.get(2), now_ms).ok().filter(|it| *it > now_ms)?;
-            Some((SetOptions { expiry_ms: Some(expiry_ms), ..SetOptions::default() }, 3))
-        }
-        _ => None,
-    }
-}
 
 /// Begins a command on one key.
 pub(super) fn on_key<D: Disk, R: Runtime>(
@@ -94,7 +67,7 @@ pub(super) fn on_key<D: Disk, R: Runtime>(
         && (!is_replicated || route::may_replicate(handler.cx, &set))
         && session.admits(token, Access::Write, is_alone)
     {
-        if !session.try_write(&handler.connections.redis.memory, set.value.len()) {
+        if !session.try_write(&handler.connections.memory, set.value.len()) {
             return Begun::Later;
         }
         let place = match is_replicated {
@@ -114,7 +87,7 @@ pub(super) fn on_key<D: Disk, R: Runtime>(
     let size = arguments.iter().map(<[u8]>::len).sum();
     if (returns_data(command.verb, arguments)
         && !handler.may_read(session, access.reply_kind(), out))
-        || !session.has_room_for_change(&handler.connections.redis.memory, token, access, size)
+        || !session.has_room_for_change(&handler.connections.memory, token, access, size)
     {
         return Begun::Later;
     }
@@ -146,7 +119,7 @@ fn redis_first_get<D: Disk, R: Runtime>(
         is_kept = Some(session.answered_without_slot(answer, out, &budget));
     };
     let target = Target::Redis(&mut answer, connection, place);
-    handler.requests().route(target, deadline, &Operation::Get(get));
+    handler.router().route(target, deadline, &Operation::Get(get));
     if is_kept != Some(true) {
         session.enter(Step::Get { is_loose: false }, token, Access::Read);
         match is_kept {
@@ -174,7 +147,7 @@ pub(super) fn redis_get<D: Disk, R: Runtime>(
     let budget = handler.cx.memory().clone();
     let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment, &budget);
     let target = Target::Redis(&mut answer, connection, place);
-    handler.requests().route(target, deadline, &Operation::Get(get));
+    handler.router().route(target, deadline, &Operation::Get(get));
     session.keep_read(place, get.key);
     session.track(place);
 }
@@ -198,16 +171,16 @@ pub(super) fn redis_set<D: Disk, R: Runtime>(
     let budget = handler.cx.memory().clone();
     let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment, &budget);
     if is_late {
-        return answer(&Answer::Failure(lateness::refusal()));
+        return answer(&Answer::Failure(late_write()));
     }
     if set.value.len() > moment.size_max {
         let what = "string exceeds maximum allowed size (value-size-max)";
         return answer(&Answer::Failure(Failure::new(Status::TOO_BIG, what)));
     }
-    let (requests, id) = (&mut handler.requests(), (connection, place));
+    let id = (connection, place);
     match is_replicated {
-        true => route::replicated_set(requests, id, deadline, token, set, answer),
-        false => route::set(requests, id, deadline, token, set, answer),
+        true => route::replicated_set(handler, id, deadline, token, set, answer),
+        false => route::set(handler, id, deadline, token, set, answer),
     }
     session.track(place);
 }

@@ -6,7 +6,6 @@ use annulus_engine::model::NamespaceId;
 use annulus_net::redis::change::WRONG_TYPE;
 use annulus_net::redis::hash;
 use annulus_net::redis::reply::Reply;
-use annulus_net::redis::request::OwnedArguments;
 use annulus_net::wire::codec::Reader;
 use annulus_net::wire::fields::Ttl;
 use annulus_net::wire::response::{Failure, ValueRef};
@@ -16,7 +15,8 @@ use crate::commands::AdminRequest;
 use crate::commands::redis::ScriptRequest;
 use crate::delivery::answer::Answer;
 use crate::frontend::redis::change::{
-    BlindSet, Change, DISCARDED, Framing, ReplyContext, entry_of, returns_data, version_of,
+    BlindSet, Change, ChangeStep, DISCARDED, Framing, ReplyContext, entry_of, returns_data,
+    version_of,
 };
 use crate::frontend::redis::operation::{Expected, UNEXPECTED, error_of, with_decoded};
 use crate::frontend::redis::slowlog::Slowlog;
@@ -104,25 +104,6 @@ pub(crate) struct ScriptsStep {
     pub(super) request: ScriptRequest,
     /// The encoded reply, whatever the other nodes answer. It is empty if the step only prepares the next command.
     pub(super) reply: Vec<u8>,
-}
-
-/// A change, as its connection knows it.
-#[derive(Debug)]
-pub(crate) struct ChangeStep {
-    /// `None` once a queue of this node has it.
-    pub(super) change: Option<Change>,
-    pub(super) writes: bool,
-    pub(super) returns_data: bool,
-    /// Number of replies that the client waits for.
-    replies: usize,
-    /// It writes a value that depends on the old one, or it was held behind such a change. See `route.rs`.
-    pub(super) needs_first_replica: bool,
-    /// It was sent to the queue of another node.
-    pub(super) is_forwarded: bool,
-    /// See [`Change::is_metered`].
-    is_metered: bool,
-    /// With [`Framing::Sized`]: the commands of the transaction, and `None` for each one that is in the change.
-    pub(super) transaction: Vec<Option<OwnedArguments>>,
 }
 
 /// The memory that an operation needs before its next step begins.
@@ -420,6 +401,7 @@ fn new_id(answer: &Answer<'_>) -> Option<NamespaceId> {
 #[cfg(test)]
 mod tests {
     use annulus_engine::model::Timestamp;
+    use annulus_net::redis::request::OwnedArguments;
     use annulus_net::redis::table::Verb;
     use annulus_net::wire::fields::Version;
     use annulus_net::wire::response::{ReadInfo, WriteInfo};

@@ -110,6 +110,28 @@ impl TableEntry {
     }
 }
 
+/// Whether the command with this name, which writes, may add stored bytes.
+pub(super) fn may_grow(name: &str) -> bool {
+    !matches!(
+        name,
+        "del"
+            | "delifeq"
+            | "expire"
+            | "expireat"
+            | "flushall"
+            | "flushdb"
+            | "getdel"
+            | "getex"
+            | "hdel"
+            | "persist"
+            | "pexpire"
+            | "pexpireat"
+            | "rename"
+            | "renamenx"
+            | "unlink"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;

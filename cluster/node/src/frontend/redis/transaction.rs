@@ -13,7 +13,7 @@ use annulus_net::wire::fields::Version;
 
 use crate::accounting::timing::Timings;
 use crate::frontend::redis::check_key;
-use crate::frontend::redis::error::CommandError;
+use crate::frontend::redis::error::{CommandError, WATCHED_MAX};
 use crate::frontend::redis::key_command::KeyCommand;
 use crate::frontend::redis::table::{self, TableEntry};
 use crate::metadata::redis::DATABASES;
@@ -28,9 +28,6 @@ reached their share of `memory`; use smaller or fewer transactions, or raise `me
 
 pub(super) const NOT_ATOMIC: &str = "EXECABORT Transaction discarded because it uses several keys, so it would not be \
 atomic (`redis-strict-multi`): access and watch one key only, or send the commands without MULTI";
-
-/// Most keys that a connection watches: 16 MiB if all have the largest size.
-pub(super) const WATCHED_MAX: usize = 4096;
 
 /// A transaction that is being gathered.
 #[derive(Debug, Default)]

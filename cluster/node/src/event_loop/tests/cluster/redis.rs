@@ -231,11 +231,9 @@ fn queueing_nodes(cluster: &mut Cluster, commands: &[String]) -> BTreeSet<u32> {
         cluster.turn();
         cluster.broken = None;
         let all = (1..).zip(&cluster.nodes);
-        nodes.extend(
-            all.filter(|it| !it.1.server.connections.redis.queues.is_empty()).map(|it| it.0),
-        );
+        nodes.extend(all.filter(|it| !it.1.server.redis.queues.is_empty()).map(|it| it.0));
     }
-    assert!(cluster.nodes[0].server.connections.redis.sessions.values().all(|it| it.is_idle()));
+    assert!(cluster.nodes[0].server.redis.sessions.values().all(|it| it.is_idle()));
     nodes
 }
 
@@ -289,7 +287,7 @@ fn execute(cluster: &mut Cluster, node: usize, commands: &str) -> u64 {
     let (bytes, begin) = (format!("{commands}\r\n"), cluster.executor.runtime().now());
     cluster.nodes[node - 1].server.received_redis(CONNECTION, bytes.as_bytes(), &mut Vec::new(), 0);
     for _ in 0..10_000 {
-        let sessions = &mut cluster.nodes[node - 1].server.connections.redis.sessions;
+        let sessions = &mut cluster.nodes[node - 1].server.redis.sessions;
         if sessions.get_mut(CONNECTION).is_some_and(|it| it.is_idle() && !it.is_blocked) {
             return cluster.executor.runtime().now().nanos_since(begin);
         }
@@ -300,7 +298,7 @@ fn execute(cluster: &mut Cluster, node: usize, commands: &str) -> u64 {
 
 /// For each node, whether its cache contains [`SCRIPT`].
 fn caches(cluster: &mut Cluster) -> Vec<bool> {
-    let scripts = cluster.nodes.iter_mut().map(|it| it.server.connections.redis.scripts.as_mut());
+    let scripts = cluster.nodes.iter_mut().map(|it| it.server.redis.scripts.as_mut());
     scripts.map(|it| it.unwrap().find(Digest::of(SCRIPT.as_bytes())).is_some()).collect()
 }
 

@@ -19,7 +19,7 @@ use crate::frontend::redis::error_code::ErrorCode;
 use crate::frontend::redis::extended::script_keys;
 use crate::frontend::redis::script::library::redis::Target;
 use crate::frontend::redis::script::library::{CHUNK_NAME, RAISED_VALUE, State, error_value};
-use crate::frontend::redis::script::meter::{Abort, STEPS_MAX};
+use crate::frontend::redis::script::meter::{Abort, HOOK_INTERVAL_STEPS, STEPS_MAX};
 use crate::frontend::redis::script::reply::{self, text_field};
 use crate::frontend::redis::script::sandbox::Sandbox;
 use crate::frontend::redis::script::{
@@ -27,8 +27,6 @@ use crate::frontend::redis::script::{
 };
 use crate::frontend::redis::ttl::StartedTtl;
 
-/// Instructions between two calls of the hook that counts them.
-pub(super) const HOOK_INTERVAL_STEPS: u8 = 32;
 /// Above this size of the heap, single instructions can be slow, so each call of the hook reads the clock.
 const LARGE_HEAP_BYTES: usize = 512 << 10;
 /// Largest heap that is kept between runs.

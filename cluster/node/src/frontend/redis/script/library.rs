@@ -20,9 +20,9 @@ use std::rc::Rc;
 use mlua::{BorrowedBytes, Error, IntoLuaMulti, Lua, MultiValue, Result, Table, Value};
 
 use crate::compat::redis::is_lua_out_of_memory;
-use crate::frontend::redis::script::interpreter::HOOK_INTERVAL_STEPS;
 use crate::frontend::redis::script::library::redis::Target;
-use crate::frontend::redis::script::meter::{Abort, Meter};
+use crate::frontend::redis::script::meter::{Abort, HOOK_INTERVAL_STEPS, Meter};
+use crate::frontend::redis::script::reply::{field_table, truncate};
 
 /// The name of every script in error messages.
 pub(super) const CHUNK_NAME: &str = "@user_script";
@@ -169,26 +169,6 @@ pub(super) fn error_value(lua: &Lua, state: &State, value: Value) -> Result<Valu
 fn without_sandbox_line(message: &[u8]) -> Option<&[u8]> {
     let rest = message.strip_prefix(&SANDBOX_NAME.as_bytes()[1..])?;
     rest.splitn(2, |byte| *byte == b' ').nth(1)
-}
-
-/// Returns a table with one string field.
-pub(super) fn field_table(lua: &Lua, name: &str, text: &[u8]) -> Result<Value> {
-    lua.create_table_from([(name, lua.create_string(text)?)]).map(Value::Table)
-}
-
-/// The value if it is a number. Lua 5.1 has one type for numbers, but mlua presents whole numbers as integers.
-pub(super) fn number_of(value: &Value) -> Option<f64> {
-    match value {
-        Value::Integer(number) => Some(*number as f64),
-        Value::Number(number) => Some(*number),
-        _ => None,
-    }
-}
-
-/// Drops the fraction. Like Redis on x86-64, returns the lowest integer for a number that is out of range.
-#[expect(clippy::cast_possible_truncation, reason = "the fraction is meant to be dropped")]
-pub(super) fn truncate(number: f64) -> i64 {
-    if number < i64::MAX as f64 { number as i64 } else { i64::MIN }
 }
 
 /// The result of Lua's `type`.

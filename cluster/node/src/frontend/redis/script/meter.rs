@@ -113,3 +113,6 @@ impl Meter {
         self.abort.borrow().clone()
     }
 }
+
+/// Instructions between two calls of the hook that counts them.
+pub(super) const HOOK_INTERVAL_STEPS: u8 = 32;

@@ -7,7 +7,6 @@ use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::reply::{Reply, put_number};
 use mlua::{Lua, LuaString, Result, Table, Value};
 
-use crate::frontend::redis::script::library::{field_table, number_of, truncate};
 use crate::frontend::redis::script::meter::{Abort, Meter};
 
 const REPLY_BYTES_MAX: usize = 32 << 20;
@@ -203,4 +202,24 @@ pub(super) fn read(lua: &Lua, meter: &Meter, bytes: &mut &[u8]) -> Result<Value>
         // The null string and the null array of RESP2.
         _ => Value::Boolean(false),
     })
+}
+
+/// Returns a table with one string field.
+pub(super) fn field_table(lua: &Lua, name: &str, text: &[u8]) -> Result<Value> {
+    lua.create_table_from([(name, lua.create_string(text)?)]).map(Value::Table)
+}
+
+/// The value if it is a number. Lua 5.1 has one type for numbers, but mlua presents whole numbers as integers.
+pub(super) fn number_of(value: &Value) -> Option<f64> {
+    match value {
+        Value::Integer(number) => Some(*number as f64),
+        Value::Number(number) => Some(*number),
+        _ => None,
+    }
+}
+
+/// Drops the fraction. Like Redis on x86-64, returns the lowest integer for a number that is out of range.
+#[expect(clippy::cast_possible_truncation, reason = "the fraction is meant to be dropped")]
+pub(super) fn truncate(number: f64) -> i64 {
+    if number < i64::MAX as f64 { number as i64 } else { i64::MIN }
 }

@@ -3,7 +3,8 @@
 
 use mlua::{MultiValue, Result, Table, Value};
 
-use crate::frontend::redis::script::library::{Functions, NativeCall, truncate};
+use crate::frontend::redis::script::library::{Functions, NativeCall};
+use crate::frontend::redis::script::reply::truncate;
 
 pub(super) const READ_ONLY: &str = "Attempt to modify a readonly table";
 /// Most values on the stack of a C function in Lua 5.1.

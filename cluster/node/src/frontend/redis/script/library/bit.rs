@@ -2,7 +2,8 @@
 
 use mlua::{MultiValue, Result};
 
-use crate::frontend::redis::script::library::{Functions, NativeCall, truncate};
+use crate::frontend::redis::script::library::{Functions, NativeCall};
+use crate::frontend::redis::script::reply::truncate;
 
 pub(super) const FUNCTIONS: Functions = &[
     ("arshift", |call| shift(call, |bits, by| (bits.cast_signed() >> by).cast_unsigned())),

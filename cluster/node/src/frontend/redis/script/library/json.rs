@@ -3,7 +3,8 @@
 
 use mlua::{Error, MultiValue, Result, Table, Value};
 
-use crate::frontend::redis::script::library::{Functions, NativeCall, number_of, type_name};
+use crate::frontend::redis::script::library::{Functions, NativeCall, type_name};
+use crate::frontend::redis::script::reply::number_of;
 
 /// Redis allows 1,000 levels, which would take a large part of the stack of a shard.
 const DEPTH_MAX: usize = 200;

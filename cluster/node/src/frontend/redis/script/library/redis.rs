@@ -16,14 +16,13 @@ use crate::compat::redis::is_unsupported_feature;
 use crate::frontend::audit::{AuditedClient, Port};
 use crate::frontend::redis::compare;
 use crate::frontend::redis::extended::{ExtendedCommand, ExtendedVerb};
-use crate::frontend::redis::quota::may_grow;
-use crate::frontend::redis::script::library::{
-    BUFFER_BYTES_MAX, Functions, NativeCall, Raised, field_table, number_of,
-};
+use crate::frontend::redis::script::library::{BUFFER_BYTES_MAX, Functions, NativeCall, Raised};
 use crate::frontend::redis::script::meter::Abort;
-use crate::frontend::redis::script::reply::{self, format_double, text_field};
+use crate::frontend::redis::script::reply::{
+    self, field_table, format_double, number_of, text_field,
+};
 use crate::frontend::redis::script::{Digest, Writes};
-use crate::frontend::redis::table::{self, TableEntry};
+use crate::frontend::redis::table::{self, TableEntry, may_grow};
 use crate::frontend::redis::ttl::StartedTtl;
 
 /// Cost of a command, besides that of its arguments, its reply and the value.

@@ -3,7 +3,8 @@
 use mlua::{MultiValue, Result, Value};
 
 use crate::frontend::redis::script::library::base::RESULTS_MAX;
-use crate::frontend::redis::script::library::{Functions, NativeCall, number_of, truncate};
+use crate::frontend::redis::script::library::{Functions, NativeCall};
+use crate::frontend::redis::script::reply::{number_of, truncate};
 
 const INTEGER_SIZE_MAX: usize = 32;
 /// Cost of one option of a format.

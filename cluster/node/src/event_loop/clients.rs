@@ -1,0 +1,121 @@
+//! Routes each answer to the port whose connection, shard, node or task waits for it.
+
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Instant, Token, Value};
+use annulus_engine::runtime::Runtime;
+use annulus_net::wire::fields::Version;
+use annulus_net::wire::operation::Operation;
+use annulus_net::wire::response::{Failure, Page};
+use annulus_net::wire::status::Status;
+
+use crate::accounting::timing::TrackingId;
+use crate::commands::error::AdminError;
+use crate::commands::redis::{ScriptRequest, SharedScript};
+use crate::context::Context;
+use crate::context::responder::{Responder, StoredValue};
+use crate::delivery::answer::{Answer, Origin, PeerRequest, RedisOperationId};
+use crate::frontend::Wires;
+use crate::frontend::clients::NativeClients;
+use crate::frontend::native::connections::Connections;
+use crate::frontend::redis::route::receive_from_node;
+use crate::frontend::redis::{RedisConnections, script_sharing};
+
+/// The connections of both ports and their sockets, which are all needed to answer.
+pub(super) struct Clients<'a> {
+    pub(super) connections: &'a mut Connections,
+    pub(super) redis: &'a mut RedisConnections,
+    pub(super) wires: &'a mut dyn Wires,
+}
+
+impl Clients<'_> {
+    #[inline]
+    fn native(&mut self) -> NativeClients<'_> {
+        NativeClients { connections: self.connections, wires: self.wires }
+    }
+}
+
+impl Responder for Clients<'_> {
+    fn answer<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        origin: Origin,
+        answer: &Answer<'_>,
+    ) {
+        match origin {
+            Origin::Redis(..) => self.redis.answer(cx, self.wires, origin, answer),
+            _ => self.native().answer(cx, origin, answer),
+        }
+    }
+
+    fn receive_redis_write<'a, D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        PeerRequest { from, id }: PeerRequest,
+        deadline: Instant,
+        body: &'a [u8],
+        has_proposals: impl FnOnce(Token) -> bool,
+    ) -> Option<Operation<'a>> {
+        let (redis, origin) = (&mut *self.redis, || Origin::Forward { from, id });
+        receive_from_node(cx, redis, origin(), deadline, body, has_proposals).unwrap_or_else(
+            |failure| {
+                self.answer(cx, origin(), &Answer::Failure(failure));
+                None
+            },
+        )
+    }
+
+    fn reapply_redis_changes<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        queue: RedisOperationId,
+        base: StoredValue<'_>,
+        version: Version,
+    ) -> Option<StoredValue<'_>> {
+        self.redis.queues.reapply(cx, queue, base, version)
+    }
+
+    fn serve_script_request(&mut self, request: &ScriptRequest) -> Option<SharedScript> {
+        script_sharing::serve(self.redis.scripts.as_mut()?, request)
+    }
+
+    fn answer_admin<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        origin: Origin,
+        reply: Result<Vec<u8>, AdminError>,
+    ) {
+        match (reply, origin) {
+            (Ok(json), Origin::Connection(connection, ticket)) => {
+                self.native().reply(connection, |replies| replies.json(ticket, json));
+            }
+            (Ok(json), origin) => {
+                self.answer(cx, origin, &Answer::Raw(Status::OK, Value::Whole(&json)))
+            }
+            (Err(error), origin) => {
+                let message = error.to_string();
+                let failure = Failure::new(error.status(), &message);
+                self.answer(cx, origin, &Answer::Failure(failure));
+            }
+        }
+    }
+
+    fn answer_page<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        origin: Origin,
+        page: Page,
+        next: Option<(Token, &[u8])>,
+    ) {
+        let id = TrackingId::of(&origin);
+        match origin {
+            Origin::Connection(connection, ticket) if ticket.account() == 0 => {
+                cx.timings.finish(id, None);
+                self.native().answer_page(cx, connection, ticket, page, next);
+            }
+            origin => {
+                let body = page.into_body(next);
+                self.answer(cx, origin, &Answer::Raw(Status::OK, Value::Whole(&body)));
+            }
+        }
+    }
+}

@@ -70,7 +70,7 @@ PROCESS_MODULES = {
     "bench/corpus.sh": ("real_input",),
     "bench/src/*": ("bench", "compare", "overload"),
     "cluster/*.rs": ("released", "three_nodes"),
-    "cluster/node/src/frontend/redis*": ("redis",),
+    "cluster/node/src/redis*": ("redis",),
     "engine/*.rs": ("released", "disk_full", "kill_nine"),
     "net/src/*": ("released", "connections", "hostile"),
     "net/wire/*.rs": ("released",),

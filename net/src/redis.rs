@@ -1,5 +1,5 @@
 //! The Redis protocol, so that programs and tools for Redis use Annulus: RESP2 and RESP3, and what its commands do to a
-//! value. Pure: the shard server reads and writes the keys (`cluster/node/src/frontend/redis.rs`).
+//! value. Pure: the shard server reads and writes the keys (`cluster/node/src/redis.rs`).
 //!
 //! ```text
 //! bytes -> request.rs -> table.rs: which command  -> get, set: one operation

@@ -11,5 +11,6 @@ pub(crate) mod groups;
 pub(crate) mod hot;
 pub(crate) mod quotas;
 pub(crate) mod sizes;
+pub(crate) mod throttle;
 pub(crate) mod timing;
 pub(crate) mod trace;

@@ -55,6 +55,7 @@ use annulus_net::wire::status::Status;
 use crate::accounting::hot::HotKeys;
 use crate::accounting::quotas::Quotas;
 use crate::accounting::sizes::Sizes;
+use crate::accounting::throttle::Throttle;
 use crate::accounting::timing::Timings;
 use crate::context::admin::NodeServices;
 use crate::context::admission::Admission;
@@ -75,7 +76,6 @@ use crate::delivery::answer::{Answer, Origin};
 use crate::delivery::mesh::{Mesh, ShardMap};
 use crate::delivery::reply::failure_of;
 use crate::delivery::spare::SpareBuffers;
-use crate::frontend::throttle::Throttle;
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
 use crate::metrics::{ShardMetrics, Stage, Usage};
 use crate::peers::PeerTable;
@@ -477,7 +477,7 @@ pub(crate) struct Network {
     /// The configured Redis options of this node, which other nodes request.
     pub(crate) redis: crate::commands::redis::RedisOptions,
     pub(crate) redis_behaviour: crate::commands::redis::RedisBehaviour,
-    pub(crate) map_readers: std::sync::Arc<crate::metadata::map_readers::RedisMapReaders>,
+    pub(crate) map_readers: std::sync::Arc<crate::redis::cluster::map_readers::RedisMapReaders>,
     pub(crate) idempotency_keys: IdempotencyKeys,
     next_id: u64,
 }

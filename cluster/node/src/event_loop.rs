@@ -22,6 +22,7 @@ mod mesh;
 mod redis;
 mod reopen;
 mod services;
+pub(crate) mod slow_readers;
 mod writes;
 
 #[cfg(test)]
@@ -50,6 +51,7 @@ use crate::Replication;
 use crate::accounting::hot::{HotKeys, Load};
 use crate::accounting::quotas::{NodeQuotas, Quotas};
 use crate::accounting::sizes::{self, Sizes};
+use crate::accounting::throttle::Throttle;
 use crate::accounting::timing::Timings;
 use crate::anti_entropy::heartbeats::{HeartbeatBoard, HeartbeatExchange};
 use crate::anti_entropy::replication_lag;
@@ -71,15 +73,11 @@ use crate::delivery::mesh::{Mesh, Message, Peers, REDIS_CHANGE, REDIS_RELAY, Sha
 use crate::event_loop::clients::Clients;
 use crate::event_loop::mesh::send_messages;
 use crate::event_loop::reopen::Reopener;
+use crate::event_loop::slow_readers::disconnect_slow_readers;
 use crate::frontend::Wires;
 use crate::frontend::access::Authenticator;
 use crate::frontend::entry::Router;
-use crate::frontend::native::RequestHandler;
-use crate::frontend::native::connections::Connections;
 use crate::frontend::prefetch::PrefetchBatch;
-use crate::frontend::redis::{RedisConnections, route};
-use crate::frontend::slow_readers::disconnect_slow_readers;
-use crate::frontend::throttle::Throttle;
 use crate::health::{Faults, NodeCondition, Traffic};
 use crate::ids::first_id;
 use crate::membership::clock::Clock;
@@ -87,8 +85,12 @@ use crate::membership::truncation::follow_truncations;
 use crate::membership::{ReplicationOptions, conditions};
 use crate::metadata::namespaces::Schema;
 use crate::metrics::{NamespaceNumbers, ShardSnapshot, TimingMetrics};
+use crate::native::RequestHandler;
+use crate::native::connections::Connections;
 use crate::operator::stored_bytes::StoredBytesPoll;
 use crate::peers::links::Links;
+use crate::redis::RedisConnections;
+use crate::redis::changes::route;
 use crate::timeouts::{COMMAND_NANOS, REPLICA_DRAIN_NANOS, SWEEP_NANOS};
 
 /// Interval of the check for connection timeouts, in nanoseconds.

@@ -6,18 +6,12 @@
 
 pub(crate) mod access;
 pub(crate) mod audit;
-pub(crate) mod clients;
 pub(crate) mod closed;
 pub(crate) mod entry;
-pub(crate) mod handler;
-pub(crate) mod native;
 pub(crate) mod prefetch;
-pub(crate) mod redis;
 pub(crate) mod reply_memory;
 pub(crate) mod sessions;
 pub(crate) mod shards;
-pub(crate) mod slow_readers;
-pub(crate) mod throttle;
 
 use annulus_engine::model::Instant;
 

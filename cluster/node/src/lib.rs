@@ -49,8 +49,10 @@ mod lifecycle;
 mod membership;
 pub mod metadata;
 pub mod metrics;
+mod native;
 mod operator;
 mod peers;
+mod redis;
 mod replica;
 mod requests;
 #[doc(hidden)]
@@ -67,13 +69,13 @@ pub use crate::context::admin::{AdminJob, NodeServices, Recalled, Vote, disk_lev
 pub use crate::delivery::answer::{Answer, ConnectionKey, Origin};
 pub use crate::delivery::mesh::{Message, MovesReport, Peers, ShardMap};
 pub use crate::event_loop::{Changes, ShardServer, ShardServerOptions};
-pub use crate::frontend::redis::info::RedisTotals;
-pub use crate::frontend::redis::script::CpuClock;
-pub use crate::frontend::redis::script::cache::RedisScripts;
 pub use crate::frontend::{Verdict, Wires};
 pub use crate::membership::ReplicationOptions;
-pub use crate::metadata::map_readers::RedisMapReaders;
 pub use crate::peers::links::{Lane, LinkDown, Links, NoLinks};
+pub use crate::redis::cluster::map_readers::RedisMapReaders;
+pub use crate::redis::commands::info::RedisTotals;
+pub use crate::redis::script::CpuClock;
+pub use crate::redis::script::cache::RedisScripts;
 pub use crate::requests::feed::FeedRule;
 // For the program and for backups; not a stable interface.
 #[doc(hidden)]
@@ -86,7 +88,7 @@ pub use crate::frontend::audit::{AUDIT, AuditedClient, Port as AuditedPort};
 #[doc(hidden)]
 pub use crate::anti_entropy::heartbeats::HeartbeatBoard;
 #[doc(hidden)]
-pub use crate::frontend::redis::extended::{EXTENDED_COMMANDS, ExtendedCommand};
+pub use crate::redis::extended::{EXTENDED_COMMANDS, ExtendedCommand};
 
 /// The state of a shard's replication services. `event_loop/services.rs` drives them.
 struct Replication {

@@ -13,7 +13,6 @@ pub(crate) mod clock;
 pub(crate) mod conditions;
 pub(crate) mod consensus;
 pub(crate) mod gossip;
-pub(crate) mod live_nodes;
 pub(crate) mod rebalance;
 pub(crate) mod settings;
 pub(crate) mod truncation;

@@ -12,12 +12,9 @@ pub mod acceptor;
 #[doc(hidden)]
 pub mod authority;
 pub mod compression;
-pub(crate) mod map_addresses;
-pub(crate) mod map_readers;
 pub mod member_commands;
 pub mod members;
 pub mod namespaces;
-pub(crate) mod open_listings;
 #[doc(hidden)]
 pub mod redis;
 pub mod secret;

@@ -56,7 +56,6 @@ use crate::health::{Outage, is_replaced};
 use crate::membership::conditions;
 use crate::membership::consensus::Registers;
 use crate::membership::gossip::Gossip;
-use crate::membership::live_nodes::LiveNodes;
 use crate::membership::rebalance::absent::Absent;
 use crate::membership::rebalance::moves::{Moves, shard_counts};
 use crate::membership::rebalance::places::location_report;
@@ -65,6 +64,7 @@ use crate::metadata::member_commands::MemberArgs;
 use crate::metadata::namespaces::{DEFAULT_NAME, Refusal};
 use crate::operator::recovery::PendingStatus;
 use crate::peers::PeerEvent;
+use crate::redis::cluster::live_nodes::LiveNodes;
 
 /// The JSON of a reply, or why there is none.
 type Reply = Result<Vec<u8>, AdminError>;

@@ -15,10 +15,11 @@ use crate::context::Context;
 use crate::context::responder::{Responder, StoredValue};
 use crate::delivery::answer::{Answer, Origin, PeerRequest, RedisOperationId};
 use crate::frontend::Wires;
-use crate::frontend::clients::NativeClients;
-use crate::frontend::native::connections::Connections;
-use crate::frontend::redis::route::receive_from_node;
-use crate::frontend::redis::{RedisConnections, script_sharing};
+use crate::native::clients::NativeClients;
+use crate::native::connections::Connections;
+use crate::redis::RedisConnections;
+use crate::redis::changes::route::receive_from_node;
+use crate::redis::commands::script_sharing;
 
 /// The connections of both ports and their sockets, which are all needed to answer.
 pub(super) struct Clients<'a> {

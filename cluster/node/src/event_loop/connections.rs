@@ -13,9 +13,9 @@ use annulus_net::wire::request::Request;
 
 use crate::delivery::answer::ConnectionKey;
 use crate::event_loop::ShardServer;
-use crate::frontend::native::connections::Connections;
-use crate::frontend::native::sessions::Session;
 use crate::frontend::{Verdict, Wires};
+use crate::native::connections::Connections;
+use crate::native::sessions::Session;
 
 /// A lightly loaded shard has fewer reads in flight, even on a slow disk.
 const MANY_DISK_READS: usize = 32;

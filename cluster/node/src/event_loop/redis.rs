@@ -10,15 +10,15 @@ use annulus_net::address;
 use crate::commands::redis::RedisBehaviour;
 use crate::delivery::answer::ConnectionKey;
 use crate::event_loop::ShardServer;
-use crate::frontend::redis::RedisHandler;
-use crate::frontend::redis::cluster::{EarlierMaps, SeenAvailability, map_version};
-use crate::frontend::redis::database::databases;
-use crate::frontend::redis::info::{RedisTotals, Statistics};
-use crate::frontend::redis::script::cache::{RedisScripts, ShardScripts};
-use crate::frontend::redis::session::RedisSession;
 use crate::frontend::{Verdict, Wires};
-use crate::metadata::map_readers::RedisMapReaders;
 use crate::metadata::namespaces::Mode;
+use crate::redis::RedisHandler;
+use crate::redis::cluster::map_readers::RedisMapReaders;
+use crate::redis::cluster::{EarlierMaps, SeenAvailability, map_version};
+use crate::redis::commands::database::databases;
+use crate::redis::commands::info::{RedisTotals, Statistics};
+use crate::redis::connection::session::RedisSession;
+use crate::redis::script::cache::{RedisScripts, ShardScripts};
 
 impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Sets the mode of new Redis databases. If all nodes have `None`, it is chosen from their durability and the

@@ -24,16 +24,16 @@ use annulus_net::wire::status::Status;
 
 use crate::commands::AdminRequest;
 use crate::frontend::audit::{AuditedClient, Port, Subject};
-use crate::frontend::redis::extended::{ExtendedCommand, ExtendedVerb};
 use crate::metadata::namespaces::{Namespace, Schema, Settings};
 use crate::metadata::users::{self, OPERATOR, Rights, SecretHash, cluster_right, right};
+use crate::redis::extended::{ExtendedCommand, ExtendedVerb};
 
 const LOG_IN: &str = "this cluster requires a login: set ANNULUS_LOGIN to the login that `annulus user add` printed, or \
                       use `annulus login`";
 const REVOKED: &str = "this login has expired or was revoked";
 const REFUSED: &str = "unknown user, or wrong secret";
 /// The reason in the audit log for a client that has sent no login.
-pub(super) const NO_LOGIN: &str = "no login";
+pub(crate) const NO_LOGIN: &str = "no login";
 
 /// Checks the logins of a shard's clients.
 pub(crate) struct Authenticator {
@@ -86,7 +86,7 @@ impl Authenticator {
     }
 
     /// Checks a login and writes it to the audit log. `secret` is `None` if it does not have the form of a secret.
-    pub(super) fn log_in(
+    pub(crate) fn log_in(
         &self,
         port: Port,
         from: Option<IpAddr>,
@@ -186,7 +186,7 @@ fn rights<'a>(schema: &'a Schema, user: Option<&User>) -> Access<'a> {
 
 /// What a client wants to do.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Action<'a> {
+pub(crate) enum Action<'a> {
     Operation(&'a Operation<'a>),
     /// Refused only if all its operations are. Otherwise each of them is checked when it begins.
     Batch(&'a Batch<'a>),
@@ -205,7 +205,7 @@ pub(super) enum Action<'a> {
 
 impl Action<'_> {
     /// The name in the audit log.
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Action::Operation(Operation::Get(_)) => "get",
             Action::Operation(Operation::Put(put)) if put.delta().is_some() => "add",
@@ -223,7 +223,7 @@ impl Action<'_> {
     }
 
     /// What was refused to this user, for the audit log.
-    pub(super) fn refused_subject(self, schema: &Schema, user: Option<&User>) -> Subject {
+    pub(crate) fn refused_subject(self, schema: &Schema, user: Option<&User>) -> Subject {
         let namespace = match self {
             Action::Command(command) => return Subject::of_command(command),
             Action::InvalidCommand | Action::RedisScriptFlush => None,
@@ -243,7 +243,7 @@ impl Action<'_> {
 
 /// Why an action is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Denial {
+pub(crate) enum Denial {
     NoLogin,
     UserDropped,
     NoPermission(Permission),
@@ -251,7 +251,7 @@ pub(super) enum Denial {
 
 /// A permission that a user lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Permission {
+pub(crate) enum Permission {
     Read,
     Write,
     Govern,
@@ -294,7 +294,7 @@ impl Permission {
 
 impl Denial {
     /// The reason in the audit log.
-    pub(super) fn reason(self) -> &'static str {
+    pub(crate) fn reason(self) -> &'static str {
         match self {
             Denial::NoLogin | Denial::UserDropped => NO_LOGIN,
             Denial::NoPermission(Permission::Read) => "requires read",
@@ -307,7 +307,7 @@ impl Denial {
         }
     }
 
-    pub(super) fn failure(self) -> Failure<'static> {
+    pub(crate) fn failure(self) -> Failure<'static> {
         let what = match self {
             Denial::NoLogin => LOG_IN,
             Denial::UserDropped => REVOKED,
@@ -318,7 +318,7 @@ impl Denial {
 }
 
 /// Checks that the user has the permissions for the action.
-pub(super) fn check(
+pub(crate) fn check(
     schema: &Schema,
     user: Option<&User>,
     action: Action<'_>,
@@ -369,7 +369,7 @@ fn require(is_granted: bool, permission: Permission) -> Result<(), Permission> {
 }
 
 /// Whether the user has this permission on the cluster.
-pub(super) fn permits_on_cluster(schema: &Schema, user: Option<&User>, wanted: u8) -> bool {
+pub(crate) fn permits_on_cluster(schema: &Schema, user: Option<&User>, wanted: u8) -> bool {
     match rights(schema, user) {
         Access::Everything => true,
         Access::Some(rights) => rights.include_on_cluster(wanted),
@@ -378,7 +378,7 @@ pub(super) fn permits_on_cluster(schema: &Schema, user: Option<&User>, wanted: u
 }
 
 /// The names of the namespaces whose keys the user may read.
-pub(super) fn readable_namespaces(schema: &Schema, user: Option<&User>) -> BTreeSet<String> {
+pub(crate) fn readable_namespaces(schema: &Schema, user: Option<&User>) -> BTreeSet<String> {
     let readable = schema.iter().filter(|it| check(schema, user, Action::Scan(it.id)).is_ok());
     readable.map(|it| it.name.clone()).collect()
 }
@@ -508,7 +508,7 @@ fn adds_replicas(namespace: &Namespace, settings: &Settings) -> bool {
 
 /// What a Redis command requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RedisRule {
+pub(crate) enum RedisRule {
     /// Nothing: it may be sent before the login.
     Open,
     /// A login, if authentication is enabled.
@@ -519,7 +519,7 @@ pub(super) enum RedisRule {
 }
 
 #[inline]
-pub(super) fn redis_rule(verb: Verb) -> RedisRule {
+pub(crate) fn redis_rule(verb: Verb) -> RedisRule {
     match verb {
         Verb::Auth | Verb::Hello | Verb::Quit | Verb::Reset => RedisRule::Open,
         Verb::Acl
@@ -614,7 +614,7 @@ pub(super) fn redis_rule(verb: Verb) -> RedisRule {
     }
 }
 
-pub(super) fn extended_rule(verb: ExtendedVerb) -> RedisRule {
+pub(crate) fn extended_rule(verb: ExtendedVerb) -> RedisRule {
     match verb {
         // SLOWLOG is also checked as the admin command `slow`.
         ExtendedVerb::Latency | ExtendedVerb::Script | ExtendedVerb::Slowlog => RedisRule::Login,

@@ -19,7 +19,7 @@ use serde_json::Value;
 
 use crate::commands::AdminRequest;
 use crate::commands::error::AdminError;
-pub(super) use crate::frontend::audit::subject::Subject;
+pub(crate) use crate::frontend::audit::subject::Subject;
 use crate::frontend::audit::subject::{bounded, without_secrets};
 
 /// Target of the events that belong to the audit log.
@@ -83,7 +83,7 @@ impl<'a> AuditedClient<'a> {
     }
 
     /// The client of a connection.
-    pub(super) fn of(port: Port, user: Option<&'a User>, from: Option<IpAddr>) -> Self {
+    pub(crate) fn of(port: Port, user: Option<&'a User>, from: Option<IpAddr>) -> Self {
         AuditedClient::new(port, user.map_or("", |user| &*user.name), from)
     }
 
@@ -118,14 +118,14 @@ impl<'a> AuditedClient<'a> {
     }
 
     /// Records a change that the node has applied without an admin command.
-    pub(super) fn changed(self, command: &'static str, subject: &Subject) {
+    pub(crate) fn changed(self, command: &'static str, subject: &Subject) {
         let (user, address, port) = (self.user, self.address(), self.port.name());
         let (object, outcome) = (subject.object.as_str(), "ok");
         tracing::info!(target: AUDIT, user, address, command, port, object, outcome, "{CHANGED}");
     }
 
     /// Records a request that has changed nothing.
-    pub(super) fn not_executed(
+    pub(crate) fn not_executed(
         self,
         request: &str,
         subject: &Subject,
@@ -152,7 +152,7 @@ impl<'a> AuditedClient<'a> {
 
 /// Why a request has changed nothing.
 #[derive(Clone, Copy, Debug, Hash)]
-pub(super) enum Rejection {
+pub(crate) enum Rejection {
     /// The client lacks a login or a permission.
     Denied,
     /// The client was allowed to make it.
@@ -160,7 +160,7 @@ pub(super) enum Rejection {
 }
 
 /// An admitted change whose outcome is not known yet.
-pub(super) struct PendingChange {
+pub(crate) struct PendingChange {
     user: String,
     from: Option<IpAddr>,
     port: Port,
@@ -169,13 +169,13 @@ pub(super) struct PendingChange {
 }
 
 impl PendingChange {
-    pub(super) fn new(client: AuditedClient<'_>, command: AdminRequest, now: WallMicros) -> Self {
+    pub(crate) fn new(client: AuditedClient<'_>, command: AdminRequest, now: WallMicros) -> Self {
         let AuditedClient { user, from, port } = client;
         PendingChange { user: user.to_owned(), from, port, command, began: now }
     }
 
     /// Writes the entry for the reply that the client gets.
-    pub(super) fn finish(self, reply: &Result<Vec<u8>, AdminError>) {
+    pub(crate) fn finish(self, reply: &Result<Vec<u8>, AdminError>) {
         let client = AuditedClient::new(self.port, &self.user, self.from);
         let name = self.command.name();
         let (subject, outcome, message, reason) = match reply {

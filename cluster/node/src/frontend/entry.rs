@@ -41,7 +41,7 @@ use crate::requests::scan::route_scan;
 
 /// Counts a request, checks its permissions, and writes a refusal to the audit log.
 #[inline]
-pub(super) fn admit<D: Disk, R: Runtime>(
+pub(crate) fn admit<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     port: Port,
     user: Option<&User>,
@@ -53,7 +53,7 @@ pub(super) fn admit<D: Disk, R: Runtime>(
 
 /// Checks the permissions for an action, and writes a refusal to the audit log.
 #[inline]
-pub(super) fn authorize<D: Disk, R: Runtime>(
+pub(crate) fn authorize<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     port: Port,
     user: Option<&User>,
@@ -82,7 +82,7 @@ fn audit_denial<D: Disk, R: Runtime>(
 
 /// The account to which a request is charged; `None` if its namespace has no limit.
 #[inline]
-pub(super) fn account<D: Disk, R: Runtime>(
+pub(crate) fn account<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     namespace: NamespaceId,
 ) -> Option<Rc<Account>> {
@@ -92,7 +92,7 @@ pub(super) fn account<D: Disk, R: Runtime>(
 
 /// Charges an admitted native request, unless its quota refuses it.
 #[inline(never)]
-pub(super) fn charge<'a, D: Disk, R: Runtime>(
+pub(crate) fn charge<'a, D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     account: &'a Account,
     demand: Demand,
@@ -109,7 +109,7 @@ pub(super) fn charge<'a, D: Disk, R: Runtime>(
 }
 
 /// What an operation is charged before its response is known.
-pub(super) fn demand_of(operation: &Operation<'_>) -> Demand {
+pub(crate) fn demand_of(operation: &Operation<'_>) -> Demand {
     let value_size = match operation {
         Operation::Put(put) => Some(put.value.len()),
         Operation::Get(_) | Operation::Delete(_) => None,
@@ -127,7 +127,7 @@ pub(crate) struct Router<'a, D: Disk, R: Runtime> {
 impl<D: Disk, R: Runtime> Router<'_, D, R> {
     /// Executes an admitted operation, or forwards it to the shard that owns its key.
     #[inline]
-    pub(super) fn route(
+    pub(crate) fn route(
         &mut self,
         target: Target<'_, '_>,
         deadline: Instant,
@@ -165,7 +165,7 @@ impl<D: Disk, R: Runtime> Router<'_, D, R> {
     /// Like [`Router::route`], but sends a conditional write to the first healthy replica of its key, so that
     /// one node orders all of them. For Redis clients, which do not know the topology.
     #[inline]
-    pub(super) fn route_via_first_replica(
+    pub(crate) fn route_via_first_replica(
         &mut self,
         target: Target<'_, '_>,
         deadline: Instant,
@@ -180,13 +180,13 @@ impl<D: Disk, R: Runtime> Router<'_, D, R> {
     }
 
     /// Begins an admitted scan.
-    pub(super) fn route_scan(&mut self, origin: Origin, deadline: Instant, scan: &Scan<'_>) {
+    pub(crate) fn route_scan(&mut self, origin: Origin, deadline: Instant, scan: &Scan<'_>) {
         route_scan(self.replication, self.cx, origin, deadline, scan);
     }
 
     /// Like [`Router::route_command`], and writes the outcome of a change to the audit log before the client
     /// gets it, or after the client has disconnected.
-    pub(super) fn route_audited_command(
+    pub(crate) fn route_audited_command(
         &mut self,
         client: AuditedClient<'_>,
         origin: Origin,
@@ -214,7 +214,7 @@ impl<D: Disk, R: Runtime> Router<'_, D, R> {
     }
 
     /// Begins an admitted admin command, or answers that it is invalid.
-    pub(super) fn route_command(
+    pub(crate) fn route_command(
         &mut self,
         origin: Origin,
         deadline: Instant,
@@ -225,7 +225,7 @@ impl<D: Disk, R: Runtime> Router<'_, D, R> {
 
     /// Executes an operation on a key of this shard.
     #[inline]
-    pub(super) fn execute(
+    pub(crate) fn execute(
         &mut self,
         target: Target<'_, '_>,
         deadline: Instant,

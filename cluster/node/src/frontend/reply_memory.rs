@@ -17,7 +17,7 @@ use annulus_net::server_connection::{
 
 const ALLOWANCE: usize = MemoryBudget::ALLOWANCE;
 /// Bytes of unsent and expected replies of a connection at which its reads wait, unless it is one reply.
-pub(super) const WINDOW_BYTES: usize = 1 << 20;
+pub(crate) const WINDOW_BYTES: usize = 1 << 20;
 /// Bytes of a connection's replies beyond which those that were larger than expected are read again later.
 const UNEXPECTED_BYTES_MAX: usize = 4 << 20;
 /// A client is slow if it reads fewer than this many bytes during this many checks, which take 3 s. Counting checks

@@ -4,8 +4,8 @@ use annulus_net::wire::operation::Delete;
 
 use super::*;
 use crate::delivery::mesh::REDIS_CHANGE;
-use crate::frontend::redis::script::Digest;
 use crate::metadata::upgrade::Feature;
+use crate::redis::script::Digest;
 
 const CONNECTION: ConnectionKey = ConnectionKey(1);
 

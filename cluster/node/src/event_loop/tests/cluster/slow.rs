@@ -3,9 +3,9 @@
 use super::*;
 use crate::commands::{SlowQuery, SlowReply};
 use crate::delivery::mesh::REDIS_RELAY;
-use crate::frontend::redis::route::encoded_incr;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::ShardMetrics;
+use crate::redis::changes::route::encoded_incr;
 
 const CONNECTION: ConnectionKey = ConnectionKey(1);
 

@@ -33,6 +33,7 @@ pub use annulus_wire::{address, hex, login};
 #[cfg_attr(doc, doc(hidden))]
 pub mod internal {
     pub use crate::redis::change::dump::{dump, restore};
+    pub use crate::redis::number::parse_integer;
     pub use crate::redis::rdb::entry::{Entry, FIELD_OVERHEAD, Field, HashBuilder, Limits, Value};
     pub use crate::redis::rdb::payload::assert_payload_bounded;
     pub use crate::redis::rdb::{RdbError, Record, Snapshot, is_snapshot};

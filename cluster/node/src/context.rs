@@ -477,7 +477,6 @@ pub(crate) struct Network {
     /// The configured Redis options of this node, which other nodes request.
     pub(crate) redis: crate::commands::redis::RedisOptions,
     pub(crate) redis_behaviour: crate::commands::redis::RedisBehaviour,
-    pub(crate) map_readers: std::sync::Arc<crate::redis::cluster::map_readers::RedisMapReaders>,
     pub(crate) idempotency_keys: IdempotencyKeys,
     next_id: u64,
 }
@@ -497,7 +496,6 @@ impl Network {
             truncations: Truncations::default(),
             redis: Default::default(),
             redis_behaviour: Default::default(),
-            map_readers: Default::default(),
             next_id: first_id,
         }
     }

@@ -69,7 +69,7 @@ use crate::context::waiting::WaitingTasks;
 use crate::context::writes::WriteQueue;
 use crate::context::{Context, Network, TaskOwner, Watched};
 use crate::delivery::answer::{Answer, Origin};
-use crate::delivery::mesh::{Mesh, Message, Peers, REDIS_CHANGE, REDIS_RELAY, ShardMap};
+use crate::delivery::mesh::{EXTENSION_WRITE, Mesh, Message, Peers, REDIS_RELAY, ShardMap};
 use crate::event_loop::clients::Clients;
 use crate::event_loop::mesh::send_messages;
 use crate::event_loop::reopen::Reopener;
@@ -719,7 +719,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             }
             Message::Request { from, id, deadline, opcode, body } => {
                 cx.metrics.borrow_mut().counters.hops_in += 1;
-                if matches!(opcode, REDIS_CHANGE | REDIS_RELAY) {
+                if matches!(opcode, EXTENSION_WRITE | REDIS_RELAY) {
                     route::handle_from_shard(
                         &mut self.redis(),
                         from,

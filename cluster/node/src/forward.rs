@@ -36,7 +36,7 @@ use crate::context::pause::WAS_PAUSED;
 use crate::context::responder::Responder;
 use crate::delivery::answer::{Answer, Origin};
 use crate::delivery::forwarded::{Forwarded, ForwardedRequests};
-use crate::delivery::mesh::{FEED_QUERY, REDIS_CHANGE};
+use crate::delivery::mesh::{EXTENSION_WRITE, FEED_QUERY};
 use crate::forward::timed::{CLOCK_REPORT, ClockReport, TIMED, Timing, is_write};
 use crate::health::abilities::{MAY_RUN, TAKES_FORWARDS};
 use crate::metadata::member_commands::{ADOPT, STOPPING};
@@ -111,7 +111,7 @@ impl Forwards {
 /// The answer to a forwarded write that has waited too long. On `UNSUPPORTED`, the sender of a Redis change queues the
 /// change itself if its client is still connected.
 pub(crate) fn late_write(opcode: Opcode) -> Failure<'static> {
-    let status = if opcode == REDIS_CHANGE { Status::UNSUPPORTED } else { Status::BUSY };
+    let status = if opcode == EXTENSION_WRITE { Status::UNSUPPORTED } else { Status::BUSY };
     Failure::new(status, WAS_PAUSED)
 }
 
@@ -351,7 +351,7 @@ impl Forwards {
         if let Some(read) = to.read {
             cx.network.buffers.recycle(read.body);
         }
-        if to.opcode == REDIS_CHANGE
+        if to.opcode == EXTENSION_WRITE
             && Status(status) == Status::UNSUPPORTED
             && !decode_failure(Status(status), body).is_ok_and(|it| it.message == WAS_PAUSED)
         {
@@ -475,7 +475,7 @@ impl Forwards {
                 &Answer::Failure(Failure::new(Status::UNAVAILABLE, NO_REPLICA)),
             );
         }
-        if to.opcode == REDIS_CHANGE {
+        if to.opcode == EXTENSION_WRITE {
             // On this status the sender queues the change itself. Another replica may be in another data centre.
             let failure = Failure::new(Status::UNSUPPORTED, "cannot forward the Redis command");
             return clients.answer(cx, origin, &Answer::Failure(failure));

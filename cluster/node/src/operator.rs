@@ -49,7 +49,7 @@ use crate::commands::{
 use crate::context::Context;
 use crate::context::admin::AdminJob;
 use crate::context::done::{Done, Service, ServiceResult};
-use crate::context::responder::Responder;
+use crate::context::responder::{Extension, Responder};
 use crate::delivery::answer::{Answer, Origin};
 use crate::forward::Forwards;
 use crate::health::{Outage, is_replaced};
@@ -64,7 +64,6 @@ use crate::metadata::member_commands::MemberArgs;
 use crate::metadata::namespaces::{DEFAULT_NAME, Refusal};
 use crate::operator::recovery::PendingStatus;
 use crate::peers::PeerEvent;
-use crate::redis::cluster::live_nodes::LiveNodes;
 
 /// The JSON of a reply, or why there is none.
 type Reply = Result<Vec<u8>, AdminError>;
@@ -314,16 +313,13 @@ impl Commands<'_> {
                 let report = to_json(&stored_bytes::report(cx));
                 reply(cx, origin, report);
             }
-            Ok(AdminRequest::LiveNodes) => {
-                let answer = to_json(&LiveNodes::of(cx).answer(cx, admin.json));
+            Ok(command @ (AdminRequest::LiveNodes | AdminRequest::RedisScripts(_))) => {
+                let answer = clients.extension().serve_command(cx, &command, admin.json);
                 reply(cx, origin, answer);
             }
             Ok(AdminRequest::RedisOptions) => {
                 let options = to_json(&redis_options::own(cx));
                 reply(cx, origin, options);
-            }
-            Ok(AdminRequest::RedisScripts(request)) => {
-                reply(cx, origin, to_json(&clients.serve_script_request(&request)));
             }
             Ok(AdminRequest::PlannedStop(planned)) => {
                 self.absent.note_planned(cx, planned);

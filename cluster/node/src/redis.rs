@@ -28,6 +28,7 @@ pub(crate) mod connection;
 mod error;
 mod error_code;
 pub(crate) mod extended;
+mod extension;
 pub(crate) mod input;
 pub(crate) mod script;
 mod slowlog;
@@ -37,6 +38,7 @@ pub(crate) mod walk;
 use std::cell::Cell;
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::KEY_SIZE_MAX;
@@ -72,6 +74,7 @@ use crate::redis::changes::queue::{self, ChangeQueues, Finished};
 use crate::redis::changes::route::{self, BegunSets};
 use crate::redis::changes::transfer::Next;
 use crate::redis::changes::turns::{ScriptClient, ScriptTurns, Waiter};
+use crate::redis::cluster::map_readers::RedisMapReaders;
 use crate::redis::cluster::ports::{self, ClusterPorts};
 use crate::redis::cluster::{EarlierMaps, SeenAvailability, listing};
 use crate::redis::commands::info::{self, Statistics};
@@ -119,6 +122,7 @@ pub(crate) struct RedisConnections {
     pub(crate) next_id: u64,
     pub(crate) is_draining: bool,
     pub(crate) ports: ClusterPorts,
+    pub(crate) map_readers: Arc<RedisMapReaders>,
     pub(crate) earlier_maps: Rc<Cell<EarlierMaps>>,
     /// Set on the first shard of a node that has a cluster port.
     pub(crate) seen_availability: Option<SeenAvailability>,
@@ -147,6 +151,7 @@ impl RedisConnections {
             next_id: 0,
             is_draining: false,
             ports: ClusterPorts::default(),
+            map_readers: Arc::default(),
             earlier_maps: Rc::default(),
             seen_availability: None,
             periodic_at: None,

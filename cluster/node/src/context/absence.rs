@@ -9,7 +9,7 @@ use annulus_net::wire::fields::OperationFlags;
 
 use crate::context::Context;
 use crate::delivery::reply::ReadKey;
-use crate::metadata::namespaces::{Mode, Namespace};
+use crate::metadata::redis::reports_absence;
 use crate::metadata::upgrade::Feature;
 
 impl ReadKey {
@@ -36,8 +36,7 @@ fn reported_purge<D: Disk, R: Runtime>(
     namespace: NamespaceId,
     token: Token,
 ) -> Timestamp {
-    let is_database = |it: &Namespace| it.name.starts_with("redis-") && it.mode != Mode::Siblings;
     let is_reported =
-        cx.schema.has(Feature::Absence) && cx.schema.get(namespace).is_some_and(is_database);
+        cx.schema.has(Feature::Absence) && cx.schema.get(namespace).is_some_and(reports_absence);
     if is_reported { cx.store.purged_up_to(token) } else { Timestamp::ZERO }
 }

@@ -5,12 +5,12 @@ use annulus_engine::model::{Instant, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::Version;
 use annulus_net::wire::operation::Operation;
-use annulus_net::wire::response::Page;
+use annulus_net::wire::response::{Failure, Page};
 
+use crate::commands::AdminRequest;
 use crate::commands::error::AdminError;
-use crate::commands::redis::{ScriptRequest, SharedScript};
 use crate::context::Context;
-use crate::delivery::answer::{Answer, Origin, PeerRequest, RedisOperationId};
+use crate::delivery::answer::{Answer, Origin};
 
 /// The value of a key as its clients see it.
 #[derive(Clone, Copy, Debug)]
@@ -33,29 +33,7 @@ pub(crate) trait Responder {
         answer: &Answer<'_>,
     );
 
-    /// Takes an encoded Redis write that another node has forwarded. Returns a put if the caller should execute that for
-    /// the request. Otherwise the write was queued or refused.
-    fn receive_redis_write<'a, D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        request: PeerRequest,
-        deadline: Instant,
-        body: &'a [u8],
-        has_proposals: impl FnOnce(Token) -> bool,
-    ) -> Option<Operation<'a>>;
-
-    /// Applies the changes behind the write of a Redis queue to a newer value, and returns what to write instead. After
-    /// `None`, the write must not be applied.
-    fn reapply_redis_changes<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &Context<D, R>,
-        queue: RedisOperationId,
-        base: StoredValue<'_>,
-        version: Version,
-    ) -> Option<StoredValue<'_>>;
-
-    /// Executes another node's request on the cache of Redis scripts. Returns the script that it asks for, if any.
-    fn serve_script_request(&mut self, request: &ScriptRequest) -> Option<SharedScript>;
+    fn extension(&mut self) -> &mut impl Extension;
 
     /// Sends the reply to an admin command to its origin.
     fn answer_admin<D: Disk, R: Runtime>(
@@ -73,4 +51,39 @@ pub(crate) trait Responder {
         page: Page,
         next: Option<(Token, &[u8])>,
     );
+}
+
+/// A port that builds its own commands on gets and puts. The services carry its messages without reading them.
+pub(crate) trait Extension {
+    /// Takes a write that another node's port has forwarded. Returns a put if the caller should execute that for the
+    /// request, and `None` if the port will answer.
+    ///
+    /// # Errors
+    /// Why the write has not started.
+    fn receive_write<'a, D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        origin: Origin,
+        deadline: Instant,
+        body: &'a [u8],
+        has_proposals: impl FnOnce(Token) -> bool,
+    ) -> Result<Option<Operation<'a>>, Failure<'static>>;
+
+    /// Computes a write whose origin [is recomputed](Origin::is_recomputed) from a newer value. After `None`, the write
+    /// must not be applied.
+    fn recompute<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        origin: &Origin,
+        base: StoredValue<'_>,
+        version: Version,
+    ) -> Option<StoredValue<'_>>;
+
+    /// Replies to a command of another node's port.
+    fn serve_command<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        command: &AdminRequest,
+        json: &str,
+    ) -> Result<Vec<u8>, AdminError>;
 }

@@ -85,6 +85,13 @@ pub enum Origin {
 }
 
 impl Origin {
+    /// Whether its port computes the value of its write again if the key has changed, so that the write cannot fail or
+    /// starve. A read with such an origin precedes that write.
+    #[inline]
+    pub(crate) fn is_recomputed(&self) -> bool {
+        matches!(self, Origin::Redis(REDIS_QUEUES, _))
+    }
+
     /// Whether it is a client's request, which is counted here and nowhere else.
     #[inline]
     pub(crate) fn is_client(&self) -> bool {

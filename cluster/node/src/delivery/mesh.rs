@@ -19,9 +19,9 @@ use crate::delivery::answer::{Answer, Origin};
 use crate::delivery::forwarded::{Forwarded, ForwardedRequests};
 use crate::delivery::spare::SpareBuffers;
 
-/// The opcode of a forwarded Redis write, between shards and between nodes. Batches of clients are never forwarded as a
+/// The opcode of a forwarded write that only the Redis port can decode, between shards and between nodes. Batches of clients are never forwarded as a
 /// whole.
-pub(crate) const REDIS_CHANGE: Opcode = Opcode::Batch;
+pub(crate) const EXTENSION_WRITE: Opcode = Opcode::Batch;
 /// The opcode of a Redis write that its key's shard should forward to another node. It is used between shards only.
 pub(crate) const REDIS_RELAY: Opcode = Opcode::Ping;
 /// The opcode of the requests in `requests/feed/query.rs`, between shards and between nodes.

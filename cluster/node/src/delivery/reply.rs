@@ -18,7 +18,9 @@ use annulus_net::wire::response::{BatchResults, Failure, Page, ReadInfo, ValueRe
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 
-use crate::delivery::answer::{Answer, ConnectionKey, Origin, QueueNumber, RedisOperationId};
+use crate::delivery::answer::{
+    Answer, ConnectionKey, Origin, QueueNumber, REDIS_QUEUES, RedisOperationId,
+};
 use crate::delivery::mesh::MeshOutbox;
 use crate::metadata::namespaces::Mode;
 
@@ -47,6 +49,12 @@ impl Target<'_, '_> {
             Target::Shard(..) | Target::Held(..) => Some(own),
             Target::Connection(..) | Target::Batch(..) | Target::Redis(..) => None,
         }
+    }
+
+    /// See [`Origin::is_recomputed`].
+    #[inline]
+    pub(crate) fn is_recomputed(&self) -> bool {
+        matches!(self, Target::Redis(_, REDIS_QUEUES, _))
     }
 
     /// Whether the client is connected to another shard or node.

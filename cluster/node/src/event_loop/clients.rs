@@ -1,25 +1,20 @@
 //! Routes each answer to the port whose connection, shard, node or task waits for it.
 
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, Token, Value};
+use annulus_engine::model::{Token, Value};
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::fields::Version;
-use annulus_net::wire::operation::Operation;
 use annulus_net::wire::response::{Failure, Page};
 use annulus_net::wire::status::Status;
 
 use crate::accounting::timing::TrackingId;
 use crate::commands::error::AdminError;
-use crate::commands::redis::{ScriptRequest, SharedScript};
 use crate::context::Context;
-use crate::context::responder::{Responder, StoredValue};
-use crate::delivery::answer::{Answer, Origin, PeerRequest, RedisOperationId};
+use crate::context::responder::{Extension, Responder};
+use crate::delivery::answer::{Answer, Origin};
 use crate::frontend::Wires;
 use crate::native::clients::NativeClients;
 use crate::native::connections::Connections;
 use crate::redis::RedisConnections;
-use crate::redis::changes::route::receive_from_node;
-use crate::redis::commands::script_sharing;
 
 /// The connections of both ports and their sockets, which are all needed to answer.
 pub(super) struct Clients<'a> {
@@ -48,35 +43,9 @@ impl Responder for Clients<'_> {
         }
     }
 
-    fn receive_redis_write<'a, D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        PeerRequest { from, id }: PeerRequest,
-        deadline: Instant,
-        body: &'a [u8],
-        has_proposals: impl FnOnce(Token) -> bool,
-    ) -> Option<Operation<'a>> {
-        let (redis, origin) = (&mut *self.redis, || Origin::Forward { from, id });
-        receive_from_node(cx, redis, origin(), deadline, body, has_proposals).unwrap_or_else(
-            |failure| {
-                self.answer(cx, origin(), &Answer::Failure(failure));
-                None
-            },
-        )
-    }
-
-    fn reapply_redis_changes<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &Context<D, R>,
-        queue: RedisOperationId,
-        base: StoredValue<'_>,
-        version: Version,
-    ) -> Option<StoredValue<'_>> {
-        self.redis.queues.reapply(cx, queue, base, version)
-    }
-
-    fn serve_script_request(&mut self, request: &ScriptRequest) -> Option<SharedScript> {
-        script_sharing::serve(self.redis.scripts.as_mut()?, request)
+    #[inline]
+    fn extension(&mut self) -> &mut impl Extension {
+        self.redis
     }
 
     fn answer_admin<D: Disk, R: Runtime>(

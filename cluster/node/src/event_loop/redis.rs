@@ -64,7 +64,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
 
     /// Records there which clients read the slot map. All shards of a node get the same `readers`.
     pub fn share_redis_map_readers(&mut self, readers: Arc<RedisMapReaders>) {
-        self.cx.network.map_readers = readers;
+        self.redis.map_readers = readers;
     }
 
     /// Adds an accepted connection that speaks the Redis protocol.

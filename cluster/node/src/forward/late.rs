@@ -20,7 +20,7 @@ use super::{Destination, ForwardRequest, Forwards, PeerReply, PendingReply};
 use crate::context::Context;
 use crate::delivery::answer::Origin;
 use crate::delivery::forwarded::Forwarded;
-use crate::delivery::mesh::REDIS_CHANGE;
+use crate::delivery::mesh::EXTENSION_WRITE;
 use crate::health::abilities::TIMELY;
 use crate::metadata::namespaces::Mode;
 use crate::peers::hedge_delay::HedgeDelay;
@@ -133,7 +133,7 @@ impl Lateness {
             Opcode::Get => LatencyClass::Get,
             Opcode::Scan => LatencyClass::Page,
             Opcode::Put | Opcode::Delete => LatencyClass::Write,
-            REDIS_CHANGE => LatencyClass::Change,
+            EXTENSION_WRITE => LatencyClass::Change,
             _ => return Watch::default(),
         };
         let is_first = request.hops == 0 && cx.may_hedge();

@@ -10,7 +10,7 @@ use annulus_net::wire::codec::{Malformed, Reader, Write as _};
 use annulus_net::wire::frame::Opcode;
 
 use crate::context::pause::PauseDetector;
-use crate::delivery::mesh::REDIS_CHANGE;
+use crate::delivery::mesh::EXTENSION_WRITE;
 use crate::timeouts::{
     FUTURE_NANOS_MAX, LONG_PAUSE_NANOS_MIN, PAUSE_NANOS_MIN, TRANSMIT_NANOS_PER_BYTE,
 };
@@ -22,7 +22,7 @@ pub(crate) const CLOCK_REPORT: u16 = 0xffff;
 
 /// Whether a forwarded request with this opcode writes a key.
 pub(crate) fn is_write(opcode: Opcode) -> bool {
-    matches!(opcode, Opcode::Put | Opcode::Delete | REDIS_CHANGE)
+    matches!(opcode, Opcode::Put | Opcode::Delete | EXTENSION_WRITE)
 }
 
 /// The start of the body of a timed write.
@@ -85,7 +85,7 @@ impl ForwardedWrite {
     ) -> bool {
         let is_after_pause = pauses.backlog_nanos(now) > 0;
         // The sender executes a refused change itself if its client is still connected.
-        let waited_nanos_max = match (self.opcode == REDIS_CHANGE, is_after_pause) {
+        let waited_nanos_max = match (self.opcode == EXTENSION_WRITE, is_after_pause) {
             (true, true) => PAUSE_NANOS_MIN,
             (true, false) | (false, true) => LONG_PAUSE_NANOS_MIN,
             (false, false) => LONG_PAUSE_NANOS_MIN + self.size as u64 * TRANSMIT_NANOS_PER_BYTE,
@@ -130,7 +130,9 @@ mod tests {
             let write = ForwardedWrite { opcode, size };
             write.has_waited_too_long(waited_ms * 1_000_000, Instant(0), &PauseDetector::default())
         };
-        assert!(is_late(REDIS_CHANGE, 900_000, 1_500) && !is_late(REDIS_CHANGE, 900_000, 1_400));
+        assert!(
+            is_late(EXTENSION_WRITE, 900_000, 1_500) && !is_late(EXTENSION_WRITE, 900_000, 1_400)
+        );
         assert!(is_late(Opcode::Put, 900_000, 2_000) && !is_late(Opcode::Put, 16 << 20, 9_000));
     }
 }

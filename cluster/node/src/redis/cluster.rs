@@ -119,12 +119,12 @@ pub(super) fn note_map_read<D: Disk, R: Runtime>(
         read_us: handler.cx.wall.0,
         nodes: live.ids(),
     };
-    let is_new = handler.cx.network.map_readers.lock().note(reader, map);
+    let is_new = handler.connections.map_readers.lock().note(reader, map);
     let client = reader.map(|it| it.address);
     // Without a client, each node makes the same observation itself.
     if is_new && client.is_some() && exchanges_maps(handler.cx) {
         // The client need not wait, because every listing also requests this node's record.
-        drop(live.confirm(handler.cx, &mut handler.replication.forwards, client, None, deadline));
+        drop(live.confirm(handler, client, None, deadline));
     }
 }
 
@@ -148,7 +148,7 @@ pub(super) fn note_lost_nodes<D: Disk, R: Runtime>(handler: &mut RedisHandler<'_
     let live_count = live_nodes(handler).ids().len();
     handler.connections.seen_availability =
         Some(SeenAvailability { changes, node_count, live_count });
-    let has_clients = handler.cx.network.map_readers.lock().maps().next().is_some();
+    let has_clients = handler.connections.map_readers.lock().maps().next().is_some();
     if has_clients && live_count < seen.live_count && has_majority(handler) {
         note_map_read(handler, None);
     }
@@ -180,8 +180,7 @@ pub(super) fn fetch_earlier_maps<D: Disk, R: Runtime>(
     }
     if live.ids().len() > 1 {
         state.set(EarlierMaps::Requested);
-        let confirmed =
-            live.confirm(handler.cx, &mut handler.replication.forwards, None, None, deadline);
+        let confirmed = live.confirm(handler, None, None, deadline);
         let runtime = handler.cx.runtime.clone();
         handler.cx.spawn(async move {
             state.set(match confirmed.await {

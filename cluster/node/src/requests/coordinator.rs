@@ -36,7 +36,7 @@ use crate::context::Context;
 use crate::context::local::ResolvedOperation;
 use crate::context::wait_queue::{Attempt, Blocked, WaitReason};
 use crate::delivery::answer::{Answer, Origin};
-use crate::delivery::mesh::REDIS_CHANGE;
+use crate::delivery::mesh::EXTENSION_WRITE;
 use crate::delivery::reply::Target;
 use crate::forward::{ForwardRequest, Route};
 use crate::health::abilities::{ANSWERS, STAMPS, TAKES_FORWARDS, TRUSTED};
@@ -195,11 +195,11 @@ impl Replication {
         }
     }
 
-    /// Sends an encoded Redis change to a replica of its key.
+    /// Sends a write that a port has encoded to that port on a replica of its key.
     ///
     /// # Errors
     /// The origin, if nothing was sent.
-    pub(crate) fn forward_redis_change<D: Disk, R: Runtime>(
+    pub(crate) fn forward_extension_write<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         to: Route,
@@ -213,7 +213,7 @@ impl Replication {
         {
             cx.report_last_write(peer);
         }
-        let request = ForwardRequest { opcode: REDIS_CHANGE, hops: 0, body };
+        let request = ForwardRequest { opcode: EXTENSION_WRITE, hops: 0, body };
         self.forwards.forward(cx, to, request, deadline, origin)
     }
 

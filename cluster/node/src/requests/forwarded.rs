@@ -17,10 +17,10 @@ use annulus_net::wire::status::Status;
 
 use crate::Replication;
 use crate::context::Context;
-use crate::context::responder::Responder;
+use crate::context::responder::{Extension, Responder};
 use crate::context::serving::RequestKind;
 use crate::delivery::answer::{Answer, Origin, PeerRequest, Sender};
-use crate::delivery::mesh::{FEED_QUERY, REDIS_CHANGE};
+use crate::delivery::mesh::{EXTENSION_WRITE, FEED_QUERY};
 use crate::delivery::reply::Target;
 use crate::forward::late_write;
 use crate::forward::timed::{CLOCK_REPORT, ClockReport, ForwardedWrite, TIMED, Timing, is_write};
@@ -117,19 +117,23 @@ impl Replication {
                 }
                 Err(refusal) => refusal.into(),
             },
-            Some(REDIS_CHANGE) => {
+            Some(EXTENSION_WRITE) => {
                 let token = Reader::new(body).u64().map(Token);
                 if may_wait && token.is_ok_and(|token| is_early(cx, (RequestKind::Write, token))) {
                     return Some(wait_nanos(message));
                 }
                 let (request, is_busy) =
                     (PeerRequest { from, id }, |it| self.paxos.has_proposals(it));
-                if let Some(put) = clients.receive_redis_write(cx, request, deadline, body, is_busy)
-                {
-                    // The sender has not counted it as load, and has not chosen among the replicas as a coordinator does.
-                    self.execute_forwarded(cx, request, deadline, 0, &put);
+                let origin = Origin::Forward { from, id };
+                match clients.extension().receive_write(cx, origin, deadline, body, is_busy) {
+                    Ok(Some(put)) => {
+                        // The sender has not counted it as load, and has not chosen among the replicas as a coordinator does.
+                        self.execute_forwarded(cx, request, deadline, 0, &put);
+                        return None;
+                    }
+                    Ok(None) => return None,
+                    Err(failure) => failure,
                 }
-                return None;
             }
             Some(FEED_QUERY) => {
                 super::feed::serve_query(self, cx, origin, deadline, body);

@@ -53,6 +53,6 @@ pub(crate) fn spread<D: Disk, R: Runtime>(
         let to = Route { node, partition: token.partition(cx.map.partition_bits()) };
         let (mut body, origin) = (cx.network.buffers.take(), Origin::Task(oneshot::channel().0));
         message::encode(&mut body, token, hold);
-        drop(replication.forward_redis_change(cx, to, deadline, hold.namespace, body, origin));
+        drop(replication.forward_extension_write(cx, to, deadline, hold.namespace, body, origin));
     }
 }

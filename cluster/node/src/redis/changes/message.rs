@@ -1,6 +1,6 @@
 //! A Redis write on its way to the shard or node that queues the changes of its key.
 //!
-//! It is the body of a forwarded request with the opcode [`REDIS_CHANGE`](crate::delivery::mesh::REDIS_CHANGE). The
+//! It is the body of a forwarded request with the opcode [`EXTENSION_WRITE`](crate::delivery::mesh::EXTENSION_WRITE). The
 //! response is `OK` with the replies in the Redis protocol, or a failure. The body of the `OK` for a single SET has no
 //! meaning. Nodes of earlier releases respond `UNSUPPORTED` and do nothing.
 //!

@@ -31,7 +31,7 @@ use crate::accounting::timing::Label;
 use crate::context::Context;
 use crate::context::idempotency::InternalWriter;
 use crate::delivery::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
-use crate::delivery::mesh::{REDIS_CHANGE, REDIS_RELAY, overloaded};
+use crate::delivery::mesh::{EXTENSION_WRITE, REDIS_RELAY, overloaded};
 use crate::delivery::reply::Target;
 use crate::forward::Route;
 use crate::health::abilities::TAKES_REDIS_CHANGES;
@@ -116,12 +116,12 @@ pub(crate) fn submit<D: Disk, R: Runtime>(
         } else if shard == cx.map.own() {
             let mut body = cx.network.buffers.take();
             message::encode(&mut body, token, &change);
-            replication.forward_redis_change(cx, route, deadline, change.namespace, body, origin)
+            replication.forward_extension_write(cx, route, deadline, change.namespace, body, origin)
         } else {
             let body = cx.mesh.outbox.body(|body| message::encode(body, token, &change));
             cx.forward(
                 shard,
-                if change.yields { REDIS_CHANGE } else { REDIS_RELAY },
+                if change.yields { EXTENSION_WRITE } else { REDIS_RELAY },
                 body,
                 deadline,
                 origin,
@@ -153,7 +153,7 @@ pub(crate) fn queue_on_this_node<D: Disk, R: Runtime>(
         connections.queues.push(token, change, origin, cx.now, deadline)
     } else {
         let body = cx.mesh.outbox.body(|body| message::encode(body, token, &change));
-        cx.forward(shard, REDIS_CHANGE, body, deadline, origin)
+        cx.forward(shard, EXTENSION_WRITE, body, deadline, origin)
     };
     sent.map_err(|_| overloaded())
 }
@@ -215,7 +215,7 @@ fn relay_from_shard<D: Disk, R: Runtime>(
         cx.timings.track(&origin, Stage::Queue, label);
         let mut copy = cx.network.buffers.take();
         copy.extend_from_slice(body);
-        replication.forward_redis_change(cx, route, deadline, namespace, copy, origin).is_ok()
+        replication.forward_extension_write(cx, route, deadline, namespace, copy, origin).is_ok()
     });
     if !is_sent {
         receive_from_shard(requests, shard, id, deadline, body);
@@ -256,7 +256,9 @@ pub(crate) fn replicated_set<D: Disk, R: Runtime>(
         cx.timings.track(&origin, Stage::Queue, label());
         let mut body = cx.network.buffers.take();
         message::encode_set(&mut body, token, blind);
-        replication.forward_redis_change(cx, route, deadline, blind.namespace, body, origin).is_ok()
+        replication
+            .forward_extension_write(cx, route, deadline, blind.namespace, body, origin)
+            .is_ok()
     });
     if !is_sent {
         set(requests, (connection, place), deadline, token, blind, take);
@@ -294,7 +296,7 @@ pub(crate) fn set<D: Disk, R: Runtime>(
     } else {
         requests.cx.timings.track(&origin, Stage::Shard, Label::new("put", set.namespace, set.key));
         let body = requests.cx.mesh.outbox.body(|body| message::encode_set(body, token, set));
-        requests.cx.forward(shard, REDIS_CHANGE, body, deadline, origin)
+        requests.cx.forward(shard, EXTENSION_WRITE, body, deadline, origin)
     };
     if sent.is_err() {
         take(&Answer::Failure(overloaded()));

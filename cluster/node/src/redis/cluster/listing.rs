@@ -79,7 +79,7 @@ pub(crate) fn request<D: Disk, R: Runtime>(
     command: ListingCommand<'_>,
 ) {
     let (nodes, deadline) = (live_nodes(handler), handler.deadline());
-    let cx = &mut *handler.cx;
+    let cx = &*handler.cx;
     let listing = Listing {
         own: cx.network.topology.own().0,
         live: nodes.ids(),
@@ -93,12 +93,12 @@ pub(crate) fn request<D: Disk, R: Runtime>(
     };
     let fixed_share = Share::of(listing.own, &listing.live)
         .filter(|_| cx.network.redis_behaviour.lists_own_slots);
-    let (readers, address) = (Arc::clone(&cx.network.map_readers), client.map(|it| it.address));
+    let (readers, address) =
+        (Arc::clone(&handler.connections.map_readers), client.map(|it| it.address));
     let part =
         (command.is_final && listing.are_maps_exchanged).then(|| listing.part(&readers.lock()));
-    let confirmed =
-        nodes.confirm(cx, &mut handler.replication.forwards, address, part.clone(), deadline);
-    cx.spawn(async move {
+    let confirmed = nodes.confirm(handler, address, part.clone(), deadline);
+    handler.cx.spawn(async move {
         let decided = confirmed.await.map(|confirmation| {
             let reads = readers.lock();
             if let Some(share) = fixed_share {

@@ -19,10 +19,11 @@ use serde_json::json;
 
 use crate::commands::error::AdminError;
 use crate::context::Context;
-use crate::forward::{Forwards, PeerReply, PendingReply};
+use crate::forward::{PeerReply, PendingReply};
 use crate::health::abilities::{PRESENT, TAKES_FORWARDS};
 use crate::metadata::member_commands::LIVE_NODES;
 use crate::metadata::upgrade::Feature;
+use crate::redis::RedisHandler;
 use crate::redis::cluster::map_readers::{self, MapReads, RedisMapReaders};
 use crate::redis::cluster::open_listings::ListingPart;
 
@@ -74,17 +75,19 @@ impl LiveNodes {
     pub(crate) fn answer<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
+        readers: &RedisMapReaders,
         arguments: &str,
     ) -> serde_json::Value {
         let Ok(MapExchange { client, reads, part, .. }) = serde_json::from_str(arguments) else {
             return json!(self.checksum());
         };
-        cx.network.map_readers.lock().merge(reads);
+        readers.lock().merge(reads);
         // A node that lists only its own slots must not confirm that it may list others.
         if !exchanges_maps(cx) {
             return serde_json::Value::Null;
         }
-        json!(self.known_maps(cx, client, part.filter(|it| !admit(cx, it, client))))
+        let rejected = part.filter(|it| !readers.open_listings().admit(it, client, cx.wall.0));
+        json!(self.known_maps(readers, client, rejected))
     }
 
     pub(crate) fn checksum(&self) -> u32 {
@@ -96,13 +99,13 @@ impl LiveNodes {
     }
 
     /// This node's side of an exchange.
-    fn known_maps<D: Disk, R: Runtime>(
+    fn known_maps(
         &self,
-        cx: &Context<D, R>,
+        readers: &RedisMapReaders,
         client: Option<IpAddr>,
         part: Option<ListingPart>,
     ) -> MapExchange {
-        let reads = cx.network.map_readers.lock().extract(client);
+        let reads = readers.lock().extract(client);
         MapExchange { live: self.checksum(), client, reads, part }
     }
 
@@ -110,25 +113,26 @@ impl LiveNodes {
     /// all consider the same nodes up, and none is about to stop.
     pub(crate) fn confirm<D: Disk, R: Runtime>(
         &self,
-        cx: &mut Context<D, R>,
-        forwards: &mut Forwards,
+        handler: &mut RedisHandler<'_, D, R>,
         client: Option<IpAddr>,
         part: Option<ListingPart>,
         deadline: Instant,
     ) -> impl Future<Output = Result<Confirmation, AdminError>> + use<D, R> {
+        let (cx, forwards) = (&mut *handler.cx, &mut handler.replication.forwards);
+        let readers = Arc::clone(&handler.connections.map_readers);
         let (own, checksum) = (cx.network.topology.own(), self.checksum());
-        let mut is_part_rejected = part.as_ref().is_some_and(|it| !admit(cx, it, client));
+        let mut is_part_rejected =
+            part.as_ref().is_some_and(|it| !readers.open_listings().admit(it, client, cx.wall.0));
         let part = part.filter(|_| !is_part_rejected);
         let json = match exchanges_maps(cx) {
             false => "{}".to_owned(),
-            true => json!(self.known_maps(cx, client, part)).to_string(),
+            true => json!(self.known_maps(&readers, client, part)).to_string(),
         };
         let others = self.0.iter().copied().filter(|node| *node != own);
         let stopping = others.clone().find(|node| !cx.can(*node, TAKES_FORWARDS, None));
         let requests: Vec<(NodeId, Option<PendingReply>)> = others
             .map(|node| (node, forwards.send_to_member(cx, node, deadline, LIVE_NODES, &json)))
             .collect();
-        let readers = Arc::clone(&cx.network.map_readers);
         async move {
             for (node, pending) in requests {
                 let reply = match pending {
@@ -163,14 +167,6 @@ impl LiveNodes {
 /// Whether this node divides listings by the maps that clients have read. Otherwise it lists its own slots.
 pub(crate) fn exchanges_maps<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
     cx.schema.has(Feature::MapExchange) && !cx.network.redis_behaviour.lists_own_slots
-}
-
-fn admit<D: Disk, R: Runtime>(
-    cx: &Context<D, R>,
-    part: &ListingPart,
-    client: Option<IpAddr>,
-) -> bool {
-    cx.network.map_readers.open_listings().admit(part, client, cx.wall.0)
 }
 
 /// Merges the maps of a reply, if it has any, and returns its checksum.

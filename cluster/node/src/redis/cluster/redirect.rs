@@ -206,7 +206,7 @@ impl SlotUsage {
             let share = Share::of(network.topology.own().0, &map.nodes).filter(|it| it.count > 1);
             share.map(Share::slots).is_some_and(|it| self.all.is_within(&it))
         };
-        let reads = network.map_readers.lock();
+        let reads = handler.connections.map_readers.lock();
         let (own, lacks_owner) =
             (reads.read_by(client.reader), |map: &SlotMap| !map.contains(owner.id));
         let is_outdated =

@@ -20,7 +20,7 @@ pub(crate) fn note_map_read<D: Disk, R: Runtime>(
     let network = &handler.cx.network;
     (client.map_version, client.is_map_checked) = (map_version(handler), true);
     if let Some(from) = client.caller.from.filter(|_| network.redis_behaviour.lists_own_slots) {
-        network.map_readers.addresses().note_read(from, live_nodes(handler).checksum());
+        handler.connections.map_readers.addresses().note_read(from, live_nodes(handler).checksum());
     }
 }
 
@@ -35,7 +35,7 @@ pub(crate) fn share<D: Disk, R: Runtime>(
     let is_first = !std::mem::replace(&mut client.is_map_checked, true);
     if let Some(from) = client.caller.from.filter(|_| is_first && is_current) {
         let map = live_nodes(handler).checksum();
-        is_current = !handler.cx.network.map_readers.addresses().take_outdated(from, map);
+        is_current = !handler.connections.map_readers.addresses().take_outdated(from, map);
     }
     own_share(handler).filter(|_| is_current)
 }

@@ -27,7 +27,6 @@ use annulus_net::wire::operation::Get;
 
 use crate::context::responder::Responder;
 use crate::context::{Context, TASKS_MAX};
-use crate::delivery::answer::REDIS_QUEUES;
 use crate::delivery::reply::Target;
 use crate::metadata::upgrade::Feature;
 use crate::replica::{Replica, basis, voting};
@@ -119,7 +118,7 @@ impl ReadBatches {
         let as_of = cx.as_of(&replica.tracking, token.partition(cx.map.partition_bits()));
         let Batch { leader, followers, is_closed } = &mut self.open[at];
         let basis = basis::take(cx, &replica.tracking);
-        let precedes_write = matches!(target, Some(Target::Redis(_, REDIS_QUEUES, _)));
+        let precedes_write = target.as_ref().is_some_and(Target::is_recomputed);
         let mut push = |record: Option<RecordRef<'_>>| {
             if let Some(target) = target.take_if(|_| LocalReads::admits(record.as_ref())) {
                 if followers.len() == 0 {

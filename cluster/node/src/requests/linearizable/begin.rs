@@ -21,7 +21,7 @@ use crate::accounting::timing::Label;
 use crate::accounting::trace::Trace;
 use crate::context::local::ResolvedOperation;
 use crate::context::{Context, TASKS_MAX};
-use crate::delivery::answer::{Origin, REDIS_QUEUES};
+use crate::delivery::answer::Origin;
 use crate::delivery::reply::Target;
 use crate::ids::WriteId;
 use crate::metadata::namespaces::Namespace;
@@ -131,8 +131,8 @@ impl Paxos {
             (goal, Some(write), _) if flags.has(OperationFlags::ADD) => {
                 (goal, Some(Derived::Add(Increment::new(begun.value, write.expiry))))
             }
-            (Goal::Write(expect, once), _, Some(Origin::Redis(REDIS_QUEUES, _)))
-                if expect != Expect::Always =>
+            (Goal::Write(expect, once), _, Some(origin))
+                if origin.is_recomputed() && expect != Expect::Always =>
             {
                 (Goal::Write(Expect::Always, once), Some(Derived::Changes(expect)))
             }

@@ -1,4 +1,4 @@
-//! Writes whose value is computed from the value that they replace: ADD, and the changes of Redis clients.
+//! Writes whose value is computed from the value that they replace: ADD, and those that a port [recomputes](Extension::recompute).
 //!
 //! They are computed when they are proposed, so other writes of the key cannot make them fail or starve. The start of a
 //! new TTL is also decided then.
@@ -12,15 +12,14 @@ use annulus_cluster::linearizable::{Expect, Head};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Dot, OriginId, Timestamp, Value, WallMicros};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::number::parse_integer;
+use annulus_net::internal::parse_integer;
 use annulus_net::wire::fields::{OperationFlags, Version};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 use smallvec::SmallVec;
 
 use crate::context::Context;
-use crate::context::responder::{Responder, StoredValue};
-use crate::delivery::answer::Origin;
+use crate::context::responder::{Extension, Responder, StoredValue};
 use crate::delivery::reply::{ReadKey, with_client_record};
 use crate::metadata::namespaces::Mode;
 use crate::metadata::upgrade::Feature;
@@ -102,9 +101,7 @@ impl Operation {
             Some(Derived::Changes(_)) if self.machine.is_sent() => return false,
             Some(Derived::Changes(expect)) => {
                 *expect = NEVER;
-                let Some(Origin::Redis(_, queue)) = self.origin else {
-                    unreachable!("a Redis queue waits for it")
-                };
+                let origin = self.origin.as_ref().expect("a port waits for it");
                 let purged = || {
                     ReadKey::new(cx, self.namespace, self.token, OperationFlags::default()).purged
                 };
@@ -118,7 +115,7 @@ impl Operation {
                     ttl_ms: 0,
                 };
                 let Some(StoredValue { value, expiry_ms, ttl_ms }) =
-                    clients.reapply_redis_changes(cx, queue, base, version)
+                    clients.extension().recompute(cx, origin, base, version)
                 else {
                     return false;
                 };

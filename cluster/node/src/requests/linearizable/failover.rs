@@ -2,7 +2,7 @@
 //!
 //! A proposer needs its own disk, so these operations would fail although the other replicas are a majority. They are
 //! forwarded. A write that has waited long returns to its sender as `BUSY` instead, because its client may have given up.
-//! Drivers and the Redis port then send it again, and `coordinator/routing.rs` chooses another replica.
+//! Drivers, and ports that retry for their clients, then send it again, and `coordinator/routing.rs` chooses another replica.
 //!
 //! A read that meets the writes of another replica is passed on too.
 //!

@@ -23,7 +23,7 @@ use smallvec::SmallVec;
 use crate::accounting::trace::{self, Subject, Trace};
 use crate::context::Context;
 use crate::context::memory::UNCHARGED_VALUE_SIZE;
-use crate::delivery::answer::{Origin, REDIS_QUEUES};
+use crate::delivery::answer::Origin;
 use crate::timeouts::RESUMING_NANOS_MAX;
 
 /// Largest buffer that is kept for the next operation, in bytes.
@@ -93,7 +93,7 @@ pub(super) struct RecordBuffer {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Derived {
     Add(Increment),
-    /// The Redis queue has computed the value for a record that meets this condition.
+    /// A port has computed the value for a record that meets this condition.
     Changes(Expect),
 }
 
@@ -283,9 +283,9 @@ impl Operation {
         &self.request[self.key_size..]
     }
 
-    /// Whether it is the read of a Redis change, whose write reads the key again.
+    /// Whether it is the read before a recomputed write, which reads the key again.
     pub(super) fn precedes_write(&self) -> bool {
-        self.write.is_none() && matches!(self.origin, Some(Origin::Redis(REDIS_QUEUES, _)))
+        self.write.is_none() && self.origin.as_ref().is_some_and(Origin::is_recomputed)
     }
 
     /// Passes an event to the state machine. Outside of its own steps, the operation must be scheduled afterwards.

@@ -1,4 +1,4 @@
-//! Serves a key's whole queue with the round of its first operation, for native and Redis clients alike.
+//! Serves a key's whole queue with the round of its first operation, for the clients of all ports alike.
 //!
 //! ```text
 //! the first write is proposed -> the queued writes are applied to its result in order -> one record has the last result

@@ -3,7 +3,7 @@
 use annulus_net::wire::operation::Delete;
 
 use super::*;
-use crate::delivery::mesh::REDIS_CHANGE;
+use crate::delivery::mesh::EXTENSION_WRITE;
 use crate::metadata::upgrade::Feature;
 use crate::redis::script::Digest;
 
@@ -30,7 +30,7 @@ fn receivers(cluster: &mut Cluster, command: &str) -> Vec<u32> {
     cluster.nodes[0].server.received_redis(CONNECTION, &bytes, &mut Vec::new(), 0);
     let is_change = |(_, bytes): &(PeerShard, Vec<u8>)| {
         let message = PeerMessage::decode(bytes);
-        matches!(message, Ok(PeerMessage::Forward { opcode, .. }) if opcode == REDIS_CHANGE.request())
+        matches!(message, Ok(PeerMessage::Forward { opcode, .. }) if opcode == EXTENSION_WRITE.request())
     };
     let mut receivers = Vec::new();
     for _ in 0..2_000 {

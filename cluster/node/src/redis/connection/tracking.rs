@@ -24,17 +24,15 @@ const CANNOT_TRACK_ALL: &str = "ERR cannot track all reads: Annulus does not sup
     client's cache, or use CLIENT TRACKING ON OPTIN with RESP3";
 const SYNTAX: &str = "ERR syntax error";
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
-    #[default]
-    AllReads,
     OptIn,
     OptOut,
     Broadcast,
 }
 
 /// The state of a connection that has turned tracking on.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct KeyTracking {
     mode: Mode,
     /// The ID of the connection that should receive the invalidations, or 0.
@@ -52,39 +50,43 @@ pub(crate) fn configure(
     state: &mut Option<Box<KeyTracking>>,
     arguments: Arguments<'_>,
 ) -> Result<(), &'static str> {
-    let mut new = KeyTracking::default();
-    state.iter().flat_map(|old| old.prefixes.as_ref().iter()).for_each(|it| new.prefixes.push(it));
+    let (mut mode, mut redirect, mut prefixes) = (None, 0, OwnedArguments::default());
+    state.iter().flat_map(|old| old.prefixes.as_ref().iter()).for_each(|it| prefixes.push(it));
     let mut options = arguments.from(3).iter();
     while let Some(option) = options.next() {
-        match (option.to_ascii_uppercase().as_slice(), new.mode) {
-            (b"OPTIN", Mode::AllReads) => new.mode = Mode::OptIn,
-            (b"OPTOUT", Mode::AllReads) => new.mode = Mode::OptOut,
-            (b"BCAST", Mode::AllReads) => new.mode = Mode::Broadcast,
-            (b"REDIRECT", _) => {
-                new.redirect = options.next().and_then(parse_integer).ok_or(SYNTAX)?
-            }
-            (b"PREFIX", _) => new.prefixes.push(options.next().ok_or(SYNTAX)?),
+        match (option.to_ascii_uppercase().as_slice(), mode) {
+            (b"OPTIN", None) => mode = Some(Mode::OptIn),
+            (b"OPTOUT", None) => mode = Some(Mode::OptOut),
+            (b"BCAST", None) => mode = Some(Mode::Broadcast),
+            (b"REDIRECT", _) => redirect = options.next().and_then(parse_integer).ok_or(SYNTAX)?,
+            (b"PREFIX", _) => prefixes.push(options.next().ok_or(SYNTAX)?),
             (b"NOLOOP", _) => {}
             _ => return Err(SYNTAX),
         }
-        if is_too_long(&new.prefixes) {
+        if is_too_long(&prefixes) {
             return Err("ERR too many prefixes to track: use fewer or shorter ones");
         }
     }
     *state = match arguments.get(2).to_ascii_uppercase().as_slice() {
         b"OFF" => None,
-        b"ON" if state.as_ref().is_some_and(|old| old.mode != new.mode) => {
+        b"ON" if state.as_ref().is_some_and(|old| Some(old.mode) != mode) => {
             return Err("ERR cannot change the tracking mode: send CLIENT TRACKING OFF first");
         }
-        b"ON" if new.mode != Mode::Broadcast && !new.prefixes.as_ref().is_empty() => {
+        b"ON" if mode != Some(Mode::Broadcast) && !prefixes.as_ref().is_empty() => {
             return Err("ERR PREFIX option requires BCAST mode to be enabled");
         }
         // The client may read on connections that do not track, so no read could be refused.
-        b"ON" if new.mode == Mode::Broadcast && new.redirect != 0 => {
+        b"ON" if mode == Some(Mode::Broadcast) && redirect != 0 => {
             return Err("ERR cannot redirect invalidations: use BCAST in RESP3 without REDIRECT");
         }
-        b"ON" if new.mode == Mode::AllReads => return Err(CANNOT_TRACK_ALL),
-        b"ON" => Some(Box::new(new)),
+        b"ON" => Some(Box::new(KeyTracking {
+            mode: mode.ok_or(CANNOT_TRACK_ALL)?,
+            redirect,
+            prefixes,
+            is_reversed: false,
+            keys: OwnedArguments::default(),
+            invalidates_all: false,
+        })),
         _ => return Err(SYNTAX),
     };
     Ok(())
@@ -114,7 +116,6 @@ pub(crate) fn redirect_of(state: Option<&KeyTracking>) -> i64 {
 pub(crate) fn describe(state: Option<&KeyTracking>, reply: &mut Reply<'_>) {
     let flags: &[&str] = match state.map(|it| it.mode) {
         None => &["off"],
-        Some(Mode::AllReads) => &["on"],
         Some(Mode::OptIn) => &["on", "optin"],
         Some(Mode::OptOut) => &["on", "optout"],
         Some(Mode::Broadcast) => &["on", "bcast"],

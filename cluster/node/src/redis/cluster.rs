@@ -6,6 +6,7 @@
 //!
 //! Invariant: the shares of one map contain each key exactly once.
 
+pub(crate) mod libraries;
 pub(crate) mod listing;
 pub(crate) mod live_nodes;
 pub(crate) mod map_addresses;
@@ -79,13 +80,9 @@ pub(crate) fn map_version<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>)
     MapVersion { nodes: hasher.finish(), availability_changes }
 }
 
-pub(super) fn live_nodes<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> LiveNodes {
-    LiveNodes::of(handler.cx)
-}
-
 /// The nodes that are up.
 pub(super) fn members<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> Vec<Member> {
-    let (welcome, live) = (&handler.cx.server_info.welcome, live_nodes(handler));
+    let (welcome, live) = (&handler.cx.server_info.welcome, LiveNodes::of(handler.cx));
     let ports = &handler.connections.ports;
     let member = |node: &Node| {
         let (host, port) = address::split(&node.address)?;
@@ -100,12 +97,13 @@ pub(super) fn members<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> 
 
 /// The slots of this node. `None` if it is not in the map, for example after it has left the cluster.
 pub(super) fn own_share<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> Option<Share> {
-    Share::of(handler.cx.network.topology.own().0, &live_nodes(handler).ids())
+    Share::of(handler.cx.network.topology.own().0, &LiveNodes::of(handler.cx).ids())
 }
 
 /// Whether the nodes that are up are a majority. Only one side of a network partition is.
 pub(super) fn has_majority<D: Disk, R: Runtime>(handler: &RedisHandler<'_, D, R>) -> bool {
-    live_nodes(handler).is_majority_of(handler.cx.network.topology.nodes().iter().map(|it| it.id))
+    LiveNodes::of(handler.cx)
+        .is_majority_of(handler.cx.network.topology.nodes().iter().map(|it| it.id))
 }
 
 /// Records that a client receives the current map, on all nodes.
@@ -113,7 +111,7 @@ pub(super) fn note_map_read<D: Disk, R: Runtime>(
     handler: &mut RedisHandler<'_, D, R>,
     reader: Option<Reader>,
 ) {
-    let (live, deadline) = (live_nodes(handler), handler.deadline());
+    let (live, deadline) = (LiveNodes::of(handler.cx), handler.deadline());
     let map = SlotMap {
         is_majority: has_majority(handler),
         read_us: handler.cx.wall.0,
@@ -145,7 +143,7 @@ pub(super) fn note_lost_nodes<D: Disk, R: Runtime>(handler: &mut RedisHandler<'_
     if (changes, node_count) == (seen.changes, seen.node_count) {
         return;
     }
-    let live_count = live_nodes(handler).ids().len();
+    let live_count = LiveNodes::of(handler.cx).ids().len();
     handler.connections.seen_availability =
         Some(SeenAvailability { changes, node_count, live_count });
     let has_clients = handler.connections.map_readers.lock().maps().next().is_some();
@@ -173,7 +171,7 @@ pub(super) fn fetch_earlier_maps<D: Disk, R: Runtime>(
     if !is_due || !has_majority(handler) {
         return state.get() != EarlierMaps::Known;
     }
-    let (live, deadline) = (live_nodes(handler), handler.deadline());
+    let (live, deadline) = (LiveNodes::of(handler.cx), handler.deadline());
     if handler.cx.network.topology.is_alone() || !exchanges_maps(handler.cx) {
         state.set(EarlierMaps::Known);
         return false;

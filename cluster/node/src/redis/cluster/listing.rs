@@ -27,12 +27,11 @@ use serde::{Deserialize, Serialize};
 use crate::context::done::Done;
 use crate::delivery::answer::Origin;
 use crate::redis::RedisHandler;
-use crate::redis::cluster::live_nodes::exchanges_maps;
-use crate::redis::cluster::map_readers::{
-    MapReads, Reader, SUPERSEDED_US_MAX, SlotMap, checksum, library_id,
-};
+use crate::redis::cluster::libraries::Quirk;
+use crate::redis::cluster::live_nodes::{LiveNodes, exchanges_maps};
+use crate::redis::cluster::map_readers::{MapReads, Reader, SUPERSEDED_US_MAX, SlotMap, checksum};
 use crate::redis::cluster::open_listings::ListingPart;
-use crate::redis::cluster::{Share, live_nodes, tag_of};
+use crate::redis::cluster::{Share, tag_of};
 
 /// The keys that a node lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +77,7 @@ pub(crate) fn request<D: Disk, R: Runtime>(
     used_slots: Range<usize>,
     command: ListingCommand<'_>,
 ) {
-    let (nodes, deadline) = (live_nodes(handler), handler.deadline());
+    let (nodes, deadline) = (LiveNodes::of(handler.cx), handler.deadline());
     let cx = &*handler.cx;
     let listing = Listing {
         own: cx.network.topology.own().0,
@@ -205,10 +204,8 @@ impl Listing {
         second.iter().chain(first).copied().find(|node| map.contains(*node))
     }
 
-    /// Lettuce keeps the pending commands of a lost node. It sends them when the node returns, or to another node once
-    /// the lost one has left its map, and uses that reply instead.
     fn resends_commands(&self) -> bool {
-        self.client.is_some_and(|it| it.library == library_id(b"Lettuce"))
+        self.client.is_some_and(|it| Quirk::ResendsCommands.applies_to(it.library))
     }
 
     /// Whether another node may count for a lost one, in addition to its own count.
@@ -217,10 +214,9 @@ impl Listing {
         self.resends_commands() && held.iter().copied().any(has_lost_node)
     }
 
-    /// ioredis drops each node whose connection ends, without reading a map, and so can be left with any of the others.
     fn may_have_dropped(&self, node: u32, reads: &MapReads) -> bool {
         let is_recent = |map: &SlotMap| self.now_us.saturating_sub(map.read_us) < SUPERSEDED_US_MAX;
-        self.client.is_some_and(|it| it.library == library_id(b"ioredis"))
+        self.client.is_some_and(|it| Quirk::DropsNodes.applies_to(it.library))
             && self.used_slots.is_empty()
             && reads.maps().any(|map| !map.contains(node) && is_recent(map))
     }
@@ -235,6 +231,7 @@ impl Listing {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::redis::cluster::libraries::library_id;
     use crate::redis::cluster::open_listings::OpenListings;
 
     fn reader(client: u8) -> Reader {

@@ -91,7 +91,7 @@ pub(crate) struct MapReads {
 pub(crate) struct Reader {
     #[serde(rename = "a")]
     pub(crate) address: IpAddr,
-    /// The [`library_id`] of the name in `CLIENT SETINFO LIB-NAME`, or 0.
+    /// The ID (`libraries.rs`) of the name in `CLIENT SETINFO LIB-NAME`, or 0.
     #[serde(rename = "l")]
     pub(crate) library: u32,
 }
@@ -110,12 +110,6 @@ pub(crate) struct SlotMap {
 /// Identifies a set of nodes by their ascending IDs.
 pub(crate) fn checksum(nodes: &[u32]) -> u32 {
     nodes.iter().fold(0, |sum, node| crc::append(sum, &node.to_le_bytes()))
-}
-
-/// Identifies a library by its name. Two must be recognized even if a framework has appended its own name.
-pub(crate) fn library_id(name: &[u8]) -> u32 {
-    let known = [&b"Lettuce"[..], b"jedis"].into_iter().find(|it| name.starts_with(it));
-    crc::append(0, known.unwrap_or(name))
 }
 
 impl SlotMap {

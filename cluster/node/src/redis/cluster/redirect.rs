@@ -18,7 +18,8 @@ use annulus_net::redis::request::Arguments;
 
 use crate::context::Context;
 use crate::health::abilities::TAKES_FORWARDS;
-use crate::redis::cluster::map_readers::{Reader, SlotMap, library_id};
+use crate::redis::cluster::libraries::Quirk;
+use crate::redis::cluster::map_readers::{Reader, SlotMap};
 use crate::redis::cluster::{self, SLOTS, Share, ports};
 use crate::redis::{RedisHandler, table};
 
@@ -97,10 +98,9 @@ pub(crate) struct MapUser {
 }
 
 impl MapUser {
-    /// Spring reads the current map on the connections of Jedis, and cannot list keys until Jedis has reloaded its own
-    /// map. An application with few keys would never recover, so any key of another node is enough for such a connection.
-    fn is_jedis_cluster(self) -> bool {
-        self.has_read_map && self.reader.library == library_id(b"jedis")
+    /// An application with few keys would never recover, so any key of another node is enough for such a connection.
+    fn has_second_map(self) -> bool {
+        self.has_read_map && Quirk::KeepsOwnMap.applies_to(self.reader.library)
     }
 }
 
@@ -156,7 +156,7 @@ impl SlotUsage {
         });
         if self.last.is_none()
             && self.redirections < REDIRECTIONS_MAX
-            && (self.has_many_keys() || client?.is_jedis_cluster())
+            && (self.has_many_keys() || client?.has_second_map())
         {
             let error = self.moved(handler, client?, slot);
             if error.is_some() && !ports::are_current(handler) {
@@ -210,7 +210,7 @@ impl SlotUsage {
         let (own, lacks_owner) =
             (reads.read_by(client.reader), |map: &SlotMap| !map.contains(owner.id));
         let is_outdated =
-            own.iter().any(|map| (lacks_owner(map) || client.is_jedis_cluster()) && fits(map))
+            own.iter().any(|map| (lacks_owner(map) || client.has_second_map()) && fits(map))
                 || (has_lost_owner && !own.is_empty() && reads.maps().any(lacks_owner));
         (is_outdated && handler.cx.can(NodeId(owner.id), TAKES_FORWARDS, None))
             .then(|| format!("MOVED {slot} {}:{}", owner.host, owner.port))

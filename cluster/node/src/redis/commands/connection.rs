@@ -18,7 +18,7 @@ use crate::frontend::audit::{AuditedClient, Port};
 use crate::metadata::redis::DATABASES;
 use crate::metadata::upgrade::Feature;
 use crate::redis::changes::change::{Change, ChangeStep, Framing, returns_data};
-use crate::redis::cluster::map_readers::library_id;
+use crate::redis::cluster::libraries::library_id;
 use crate::redis::cluster::{self, ports};
 use crate::redis::commands::info::{self, VERSION};
 use crate::redis::commands::permissions::{self, authorize_read};

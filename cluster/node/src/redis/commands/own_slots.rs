@@ -9,7 +9,8 @@ use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 
 use crate::redis::RedisHandler;
-use crate::redis::cluster::{Share, live_nodes, map_version, own_share};
+use crate::redis::cluster::live_nodes::LiveNodes;
+use crate::redis::cluster::{Share, map_version, own_share};
 use crate::redis::connection::session::Client;
 
 /// Records that the connection receives the current map.
@@ -20,7 +21,11 @@ pub(crate) fn note_map_read<D: Disk, R: Runtime>(
     let network = &handler.cx.network;
     (client.map_version, client.is_map_checked) = (map_version(handler), true);
     if let Some(from) = client.caller.from.filter(|_| network.redis_behaviour.lists_own_slots) {
-        handler.connections.map_readers.addresses().note_read(from, live_nodes(handler).checksum());
+        handler
+            .connections
+            .map_readers
+            .addresses()
+            .note_read(from, LiveNodes::of(handler.cx).checksum());
     }
 }
 
@@ -34,7 +39,7 @@ pub(crate) fn share<D: Disk, R: Runtime>(
     let mut is_current = std::mem::replace(&mut client.map_version, version) == version;
     let is_first = !std::mem::replace(&mut client.is_map_checked, true);
     if let Some(from) = client.caller.from.filter(|_| is_first && is_current) {
-        let map = live_nodes(handler).checksum();
+        let map = LiveNodes::of(handler.cx).checksum();
         is_current = !handler.connections.map_readers.addresses().take_outdated(from, map);
     }
     own_share(handler).filter(|_| is_current)

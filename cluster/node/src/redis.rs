@@ -32,6 +32,7 @@ mod extension;
 pub(crate) mod input;
 pub(crate) mod script;
 mod slowlog;
+pub(crate) mod started_ttl;
 mod table;
 pub(crate) mod walk;
 

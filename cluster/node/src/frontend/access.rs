@@ -358,7 +358,7 @@ pub(crate) fn check(
         }
         Action::Redis(command, namespace) => satisfies(redis_rule(command.verb), namespace),
         Action::RedisExtended(command, namespace) => {
-            satisfies(extended_rule(command.verb), namespace)
+            satisfies(extended_rule(ExtendedVerb::of(command)), namespace)
         }
     };
     checked.map_err(Denial::NoPermission)

@@ -68,6 +68,26 @@ pub(crate) fn script_keys(arguments: Arguments<'_>) -> Result<Range<usize>, KeyC
     }
 }
 
+impl ExtendedVerb {
+    /// The verb of a row.
+    #[inline]
+    pub(crate) fn of(command: &ExtendedCommand) -> ExtendedVerb {
+        command.verb
+    }
+
+    /// The indices of the keys among the arguments.
+    pub(crate) fn keys(self, arguments: Arguments<'_>) -> Result<Range<usize>, KeyCountError> {
+        match self {
+            ExtendedVerb::Delifeq | ExtendedVerb::Dump | ExtendedVerb::Restore => Ok(1..2),
+            ExtendedVerb::Latency | ExtendedVerb::Script | ExtendedVerb::Slowlog => Ok(0..0),
+            ExtendedVerb::Eval
+            | ExtendedVerb::EvalRo
+            | ExtendedVerb::Evalsha
+            | ExtendedVerb::EvalshaRo => script_keys(arguments),
+        }
+    }
+}
+
 impl ExtendedCommand {
     /// What the command accesses. `None` if it runs or manages scripts.
     #[must_use]
@@ -88,18 +108,6 @@ impl ExtendedCommand {
     pub(crate) fn takes(&self, count: usize) -> bool {
         let count = i64::try_from(count).unwrap_or(i64::MAX);
         if self.arity >= 0 { count == self.arity } else { count >= -self.arity }
-    }
-
-    /// The indices of the keys among the arguments.
-    pub(crate) fn keys(&self, arguments: Arguments<'_>) -> Result<Range<usize>, KeyCountError> {
-        match self.verb {
-            ExtendedVerb::Delifeq | ExtendedVerb::Dump | ExtendedVerb::Restore => Ok(1..2),
-            ExtendedVerb::Latency | ExtendedVerb::Script | ExtendedVerb::Slowlog => Ok(0..0),
-            ExtendedVerb::Eval
-            | ExtendedVerb::EvalRo
-            | ExtendedVerb::Evalsha
-            | ExtendedVerb::EvalshaRo => script_keys(arguments),
-        }
     }
 
     /// Appends the entry of COMMAND.

@@ -24,6 +24,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_engine::model::WallMicros;
 use annulus_net::hex;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
@@ -162,4 +163,6 @@ pub(crate) struct Reader {
     pub(crate) name: String,
     pub(crate) from: Option<IpAddr>,
     pub(crate) namespace: String,
+    /// Writes the refusal of a command to the audit log.
+    pub(crate) audit: fn(&Reader, &str, WallMicros),
 }

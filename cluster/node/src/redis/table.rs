@@ -94,7 +94,9 @@ impl TableEntry {
     pub(super) fn keys(self, arguments: Arguments<'_>) -> impl Iterator<Item = usize> + use<> {
         let (plain, extended) = match self {
             TableEntry::Plain(command) => (Some(command.keys(arguments.len())), 0..0),
-            TableEntry::Extended(command) => (None, command.keys(arguments).unwrap_or_default()),
+            TableEntry::Extended(command) => {
+                (None, command.verb.keys(arguments).unwrap_or_default())
+            }
         };
         plain.into_iter().flatten().chain(extended)
     }

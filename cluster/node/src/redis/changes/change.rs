@@ -21,10 +21,10 @@ use annulus_net::wire::response::{ReadInfo, ValueRef};
 
 use crate::context::Context;
 use crate::redis::changes::key_command::KeyCommand;
-use crate::redis::changes::ttl::{self, StartedTtl};
 use crate::redis::changes::watch;
 use crate::redis::input;
 use crate::redis::script::{self, Ending};
+use crate::redis::started_ttl::{StartedTtl, before_named_time};
 
 /// Most bytes of one reply, which is held in memory as a whole.
 pub(crate) const REPLY_BYTES_MAX: usize = 32 << 20;
@@ -303,7 +303,7 @@ impl Change {
         for (count, (command, arguments)) in (1..).zip(&self.commands) {
             let arguments = arguments.as_ref();
             if let Some(horizon_ms) = horizon_ms.filter(|_| count == self.commands.len()) {
-                now_ms = ttl::before_named_time(arguments, horizon_ms, now_ms);
+                now_ms = before_named_time(arguments, horizon_ms, now_ms);
             }
             if self.framing == Framing::Sized {
                 reply.out.extend_from_slice(&[0; 4]);

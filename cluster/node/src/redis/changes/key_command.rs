@@ -9,10 +9,10 @@ use annulus_net::redis::change::{Call, Entry, apply};
 use annulus_net::redis::request::Arguments;
 use annulus_net::redis::table::{COMMANDS, Verb};
 
-use crate::redis::changes::ttl::StartedTtl;
 use crate::redis::compare;
 use crate::redis::extended::ExtendedVerb;
 use crate::redis::script::{self, Ending, Writes};
+use crate::redis::started_ttl::StartedTtl;
 use crate::redis::table::{self, TableEntry};
 
 /// Replaces the name `eval` while the database is over its storage quota. Clients cannot send it.
@@ -51,7 +51,7 @@ impl KeyCommand {
         }
         let verb = match table::find(arguments.get(0)).filter(|it| it.takes(arguments.len()))? {
             TableEntry::Plain(command) => return Some(KeyCommand::Plain(command.verb)),
-            TableEntry::Extended(command) => command.verb,
+            TableEntry::Extended(command) => ExtendedVerb::of(command),
         };
         match verb {
             ExtendedVerb::Delifeq => Some(KeyCommand::Delifeq),

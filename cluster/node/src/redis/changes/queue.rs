@@ -43,9 +43,9 @@ use crate::redis::changes::operation::{
     Expected, UNEXPECTED, Write, condition_level, get, idempotency_key, is_exact, with_decoded,
 };
 use crate::redis::changes::route::FORWARDED_BYTES_MAX;
-use crate::redis::changes::ttl::StartedTtl;
 use crate::redis::changes::turns::{ScriptClient, Waiter};
-use crate::redis::changes::{hold, watch};
+use crate::redis::changes::{hold, ttl, watch};
+use crate::redis::started_ttl::StartedTtl;
 use crate::redis::{RedisHandler, script};
 
 /// Limits of all queues of a shard: changes, and bytes of their arguments.
@@ -676,7 +676,7 @@ impl Queue {
             return Batch::Unchanged;
         }
         let expiry_ms = entry.expiry_ms;
-        let ttl_ms = started.ttl_ms(requests.cx, namespace, moment.now_ms, expiry_ms);
+        let ttl_ms = ttl::carried_ms(started, requests.cx, namespace, moment.now_ms, expiry_ms);
         let write = match entry.into_stored() {
             // The batch has created the key and deleted it again. WATCH notices that only by a new version. A delete
             // cannot have this condition, so an expired value takes the place of the tombstone.

@@ -58,8 +58,9 @@ pub(crate) fn authorize_extended<D: Disk, R: Runtime>(
     namespace: NamespaceId,
 ) -> Result<(), CommandError> {
     let action = Action::RedisExtended(command, namespace);
-    entry::authorize(cx, Port::Redis, session.client.user.as_ref(), action)
-        .map_err(|_| no_permission(cx, command.name, extended_rule(command.verb), namespace))?;
+    entry::authorize(cx, Port::Redis, session.client.user.as_ref(), action).map_err(|_| {
+        no_permission(cx, command.name, extended_rule(ExtendedVerb::of(command)), namespace)
+    })?;
     authorize_read(cx, session, namespace)
 }
 
@@ -175,7 +176,7 @@ fn authorize_queued_extended<D: Disk, R: Runtime>(
     command: &ExtendedCommand,
     arguments: Arguments<'_>,
 ) -> Result<(), CommandError> {
-    match command.verb {
+    match ExtendedVerb::of(command) {
         ExtendedVerb::Script if arguments.get(1).eq_ignore_ascii_case(b"flush") => {
             authorize_script_flush(handler.cx, session)
         }

@@ -81,5 +81,5 @@ pub(crate) fn serve(scripts: &mut ShardScripts, request: &ScriptRequest) -> Opti
 /// Adds a script of another node to the cache. `None` if it is invalid.
 fn adopt(scripts: &RedisScripts, script: &SharedScript) -> Option<()> {
     let origin = if script.is_loaded { cache::Origin::Load } else { cache::Origin::Eval };
-    scripts.adopt(&STANDARD.decode(&script.text_base64).ok()?, origin).ok()
+    cache::adopt(scripts, &STANDARD.decode(&script.text_base64).ok()?, origin).ok()
 }

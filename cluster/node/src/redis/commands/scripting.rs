@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use annulus_engine::disk::Disk;
-use annulus_engine::model::NamespaceId;
+use annulus_engine::model::{NamespaceId, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::change::{Call, Entry};
 use annulus_net::redis::reply::Reply;
@@ -23,7 +23,6 @@ use crate::frontend::audit::{AuditedClient, Port, Subject};
 use crate::frontend::reply_memory::ReplyKind;
 use crate::redis::changes::change::{Change, ReplyContext};
 use crate::redis::changes::key_command::KeyCommand;
-use crate::redis::changes::ttl::StartedTtl;
 use crate::redis::changes::turns::{ScriptClient, Waiter};
 use crate::redis::commands::permissions::{
     authorize_extended, authorize_script_flush, authorize_slowlog,
@@ -37,6 +36,7 @@ use crate::redis::extended::{ExtendedCommand, ExtendedVerb, KeyCountError};
 use crate::redis::script::cache::{Origin, ShardScripts};
 use crate::redis::script::{self, Digest, Reader, SourceError, Writes};
 use crate::redis::slowlog::{Slowlog, SlowlogError};
+use crate::redis::started_ttl::StartedTtl;
 use crate::redis::table::TableEntry;
 use crate::redis::{Begun, RedisHandler, check_key, refuse};
 
@@ -83,17 +83,18 @@ pub(crate) fn begin<D: Disk, R: Runtime>(
         }
         return Begun::Later;
     }
-    let begun = if !command.takes(arguments.len()) {
+    let verb = ExtendedVerb::of(command);
+    let begun = if !TableEntry::Extended(command).takes(arguments.len()) {
         Err(Refusal::Arity(command.name))
     } else if !handler.is_admitted(session, command.name) {
         Err(Refusal::NoLogin)
     } else if session.transaction.is_some() {
         queue(handler, session, command, arguments, out)
-    } else if command.verb == ExtendedVerb::Script {
+    } else if verb == ExtendedVerb::Script {
         manage(handler, session, arguments, out)
-    } else if command.verb == ExtendedVerb::Slowlog {
+    } else if verb == ExtendedVerb::Slowlog {
         begin_slowlog(handler.cx, session, arguments)
-    } else if command.verb == ExtendedVerb::Latency {
+    } else if verb == ExtendedVerb::Latency {
         session.reply(out, |reply| info::latency(arguments, reply));
         Ok(Begun::Yes)
     } else {
@@ -113,9 +114,9 @@ fn uses_lua(
     command: &ExtendedCommand,
     arguments: Arguments<'_>,
 ) -> bool {
-    let is_keyless = command.keys(arguments).is_ok_and(|keys| keys.is_empty());
+    let is_keyless = ExtendedVerb::of(command).keys(arguments).is_ok_and(|keys| keys.is_empty());
     let is_cached = |it: &mut ShardScripts| it.find(Digest::of(arguments.get(1))).is_some();
-    match command.verb {
+    match ExtendedVerb::of(command) {
         ExtendedVerb::Delifeq
         | ExtendedVerb::Dump
         | ExtendedVerb::Restore
@@ -178,11 +179,21 @@ pub(crate) fn key_command<D: Disk, R: Runtime>(
             if access::check(&cx.schema, Some(user), set).is_err() =>
         {
             let namespace = cx.schema.get(namespace).map(|it| it.name.clone()).unwrap_or_default();
-            let reader = Reader { name: user.name.to_string(), from: user.from, namespace };
+            let reader = Reader {
+                name: user.name.to_string(),
+                from: user.from,
+                namespace,
+                audit: audit_denied_write,
+            };
             KeyCommand::Script(Writes::Denied(Arc::new(reader)))
         }
         _ => command,
     }
+}
+
+fn audit_denied_write(reader: &Reader, command: &str, wall: WallMicros) {
+    let client = AuditedClient::new(Port::Redis, &reader.name, reader.from);
+    client.denied(command, &format!("namespace:{}", reader.namespace), "requires write", wall);
 }
 
 /// The arguments that a change carries for the command: for a script, `eval` or `eval_ro` and its text.
@@ -191,7 +202,7 @@ fn resolve(
     command: &ExtendedCommand,
     arguments: Arguments<'_>,
 ) -> Result<OwnedArguments, Refusal> {
-    let (is_digest, is_read_only) = match command.verb {
+    let (is_digest, is_read_only) = match ExtendedVerb::of(command) {
         ExtendedVerb::Delifeq
         | ExtendedVerb::Dump
         | ExtendedVerb::Restore
@@ -206,7 +217,7 @@ fn resolve(
         ExtendedVerb::EvalshaRo => (true, true),
     };
     let scripts = scripts.as_mut().ok_or(Refusal::Disabled)?;
-    command.keys(arguments)?;
+    ExtendedVerb::of(command).keys(arguments)?;
     let script = if is_digest {
         Digest::parse(arguments.get(1)).and_then(|it| scripts.find(it)).ok_or(Refusal::NoScript)?
     } else {
@@ -230,7 +241,7 @@ fn queue<D: Disk, R: Runtime>(
 ) -> Result<Begun, Refusal> {
     let scripts = &mut handler.connections.scripts;
     // Later commands of the transaction may name the script. EXEC reports an error of the text.
-    if command.verb == ExtendedVerb::Script
+    if ExtendedVerb::of(command) == ExtendedVerb::Script
         && arguments.get(1).eq_ignore_ascii_case(b"load")
         && let Some(scripts) = scripts
     {
@@ -276,7 +287,7 @@ fn execute<D: Disk, R: Runtime>(
     };
     let resolved = session.quota.restrict(resolved);
     let key_command = key_command(handler.cx, session, namespace, resolved.as_ref());
-    let key = command.keys(arguments)?.next().map(|at| arguments.get(at));
+    let key = ExtendedVerb::of(command).keys(arguments)?.next().map(|at| arguments.get(at));
     key.map(check_key).transpose()?;
     let access = if key_command.writes() && key.is_some() { Access::Change } else { Access::Read };
     let kind = key.map_or(ReplyKind::Final, |_| access.reply_kind());

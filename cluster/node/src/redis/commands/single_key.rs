@@ -18,11 +18,11 @@ use crate::delivery::reply::Target;
 use crate::frontend::reply_memory::ReplyKind;
 use crate::redis::changes::change::{BlindSet, Change, ReplyContext, returns_data};
 use crate::redis::changes::operation::{get, late_write, plain_set};
-use crate::redis::changes::route;
-use crate::redis::changes::ttl::{self, StartedTtl};
+use crate::redis::changes::{route, ttl};
 use crate::redis::commands::permissions::authorize_read;
 use crate::redis::connection::session::{Access, RedisSession};
 use crate::redis::connection::step::Step;
+use crate::redis::started_ttl::StartedTtl;
 use crate::redis::{Begun, RedisHandler, refuse};
 
 /// Begins a command on one key.
@@ -60,7 +60,10 @@ pub(crate) fn on_key<D: Disk, R: Runtime>(
         ttl: options.expiry_ms.map_or(Ttl::Default, |expiry_ms| {
             let mut started = StartedTtl::default();
             started.note(arguments, now_ms, expiry_ms);
-            ttl::of_put(expiry_ms, started.ttl_ms(handler.cx, namespace, now_ms, expiry_ms))
+            ttl::of_put(
+                expiry_ms,
+                ttl::carried_ms(started, handler.cx, namespace, now_ms, expiry_ms),
+            )
         }),
     });
     if let Some(set) = set

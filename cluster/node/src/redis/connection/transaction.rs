@@ -16,6 +16,7 @@ use crate::metadata::redis::DATABASES;
 use crate::redis::changes::key_command::KeyCommand;
 use crate::redis::check_key;
 use crate::redis::error::{CommandError, WATCHED_MAX};
+use crate::redis::extended::ExtendedVerb;
 use crate::redis::table::{self, TableEntry};
 
 /// Most bytes of the queued commands, counting [`COMMAND_BYTES`] for each and 8 for each argument.
@@ -175,7 +176,8 @@ transactions"
             let command = match entry {
                 TableEntry::Plain(command) => command,
                 TableEntry::Extended(command) => {
-                    let first = command.keys(arguments).unwrap_or_default().next();
+                    let first =
+                        ExtendedVerb::of(command).keys(arguments).unwrap_or_default().next();
                     let key =
                         first.map(|at| arguments.get(at)).filter(|key| check_key(key).is_ok());
                     if let Some(key) = key {

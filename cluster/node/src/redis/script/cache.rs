@@ -30,15 +30,19 @@ impl RedisScripts {
         RedisScripts { cache: RwLock::default(), clock: Some(clock) }
     }
 
-    /// Adds a script that another node has accepted.
-    pub(crate) fn adopt(&self, text: &[u8], origin: Origin) -> Result<(), SourceError> {
-        self.insert(Arc::new(Script::without_compiling(Digest::of(text), text)?), origin);
-        Ok(())
-    }
-
     fn insert(&self, script: Arc<Script>, origin: Origin) -> Arc<Cached> {
         self.cache.write().unwrap_or_else(PoisonError::into_inner).insert(script, origin)
     }
+}
+
+/// Adds a script that another node has accepted.
+pub(crate) fn adopt(
+    scripts: &RedisScripts,
+    text: &[u8],
+    origin: Origin,
+) -> Result<(), SourceError> {
+    scripts.insert(Arc::new(Script::without_compiling(Digest::of(text), text)?), origin);
+    Ok(())
 }
 
 /// The command that added a script.

@@ -15,7 +15,6 @@ use mlua::chunk::ChunkMode;
 use mlua::state::{GcIncParams, GcMode};
 use mlua::{Function, HookTriggers, Lua, LuaOptions, RegistryKey, StdLib, Value, VmState};
 
-use crate::redis::changes::ttl::StartedTtl;
 use crate::redis::error_code::ErrorCode;
 use crate::redis::extended::script_keys;
 use crate::redis::script::library::redis::Target;
@@ -24,6 +23,7 @@ use crate::redis::script::meter::{Abort, HOOK_INTERVAL_STEPS, STEPS_MAX};
 use crate::redis::script::reply::{self, text_field};
 use crate::redis::script::sandbox::Sandbox;
 use crate::redis::script::{CpuClock, Digest, Ending, SourceError, Writes, split_shebang};
+use crate::redis::started_ttl::StartedTtl;
 
 /// Above this size of the heap, single instructions can be slow, so each call of the hook reads the clock.
 const LARGE_HEAP_BYTES: usize = 512 << 10;

@@ -112,7 +112,12 @@ fn other_keys_and_unsupported_commands_abort_the_script() {
 
 #[test]
 fn writes_need_the_permission() {
-    let reader = Reader { name: "ann".to_owned(), from: None, namespace: "redis-0".to_owned() };
+    let reader = Reader {
+        name: "ann".to_owned(),
+        from: None,
+        namespace: "redis-0".to_owned(),
+        audit: |_, _, _| {},
+    };
     let denied = Writes::Denied(Arc::new(reader));
     for (writes, error) in [(denied, "-NOPERM '"), (Writes::ReadOnly, "-ERR Write commands")] {
         let mut run = Run { writes, ..Run::new() };

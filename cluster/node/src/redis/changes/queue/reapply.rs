@@ -18,8 +18,9 @@ use crate::context::Context;
 use crate::context::responder::StoredValue;
 use crate::delivery::answer::RedisOperationId;
 use crate::redis::changes::change::ReplyContext;
-use crate::redis::changes::ttl::StartedTtl;
+use crate::redis::changes::ttl;
 use crate::redis::script;
+use crate::redis::started_ttl::StartedTtl;
 
 impl ChangeQueues {
     /// See [`Responder::reapply_redis_changes`](crate::context::responder::Responder::reapply_redis_changes).
@@ -68,7 +69,7 @@ impl ChangeQueues {
         let expiry_ms = entry.is_changed.then_some(entry.expiry_ms)?;
         let value =
             Some(entry.into_stored()).filter(|it| has_room(it.as_ref().map_or(0, Vec::len)))?;
-        let ttl_ms = started.ttl_ms(cx, namespace, moment.now_ms, expiry_ms);
+        let ttl_ms = ttl::carried_ms(started, cx, namespace, moment.now_ms, expiry_ms);
         (write.value, write.expiry_ms, write.ttl_ms) = (value, expiry_ms, ttl_ms);
         Some(StoredValue { value: write.value.as_deref().map(Value::Whole), expiry_ms, ttl_ms })
     }

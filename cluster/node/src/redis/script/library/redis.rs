@@ -13,14 +13,13 @@ use annulus_net::redis::table::{Class, Command, Verb};
 use mlua::{Error, MultiValue, Result, Table, Value};
 
 use crate::compat::redis::is_unsupported_feature;
-use crate::frontend::audit::{AuditedClient, Port};
-use crate::redis::changes::ttl::StartedTtl;
 use crate::redis::compare;
 use crate::redis::extended::{ExtendedCommand, ExtendedVerb};
 use crate::redis::script::library::{BUFFER_BYTES_MAX, Functions, NativeCall, Raised};
 use crate::redis::script::meter::Abort;
 use crate::redis::script::reply::{self, field_table, format_double, number_of, text_field};
 use crate::redis::script::{Digest, Writes};
+use crate::redis::started_ttl::StartedTtl;
 use crate::redis::table::{self, TableEntry, may_grow};
 
 /// Cost of a command, besides that of its arguments, its reply and the value.
@@ -303,9 +302,7 @@ impl Target {
             Some(Writes::Allowed | Writes::WithoutGrowth) => {}
             Some(Writes::ReadOnly) | None => return Err(Refusal::ReadOnly),
             Some(Writes::Denied(reader)) => {
-                let client = AuditedClient::new(Port::Redis, &reader.name, reader.from);
-                let object = format!("namespace:{}", reader.namespace);
-                client.denied(command, &object, "requires write", WallMicros(self.now_ms * 1000));
+                (reader.audit)(reader, command, WallMicros(self.now_ms * 1000));
                 return Err(Refusal::NoPermission { command, namespace: reader.namespace.clone() });
             }
         }

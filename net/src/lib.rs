@@ -19,8 +19,6 @@ pub mod driver;
 #[cfg_attr(doc, doc(hidden))]
 pub mod peer_connection;
 #[cfg_attr(doc, doc(hidden))]
-pub mod redis;
-#[cfg_attr(doc, doc(hidden))]
 pub mod server_connection;
 
 #[doc(hidden)]
@@ -29,12 +27,18 @@ pub use annulus_wire as wire;
 #[doc(hidden)]
 pub use annulus_wire::{address, hex, login};
 
+/// The released paths of the crate `annulus-redis`.
+#[cfg_attr(doc, doc(hidden))]
+pub mod redis {
+    pub use annulus_redis::{change, expiry, glob, hash, number, reply, request, table};
+}
+
 /// Items for the other crates of Annulus. They can change in any release.
 #[cfg_attr(doc, doc(hidden))]
 pub mod internal {
-    pub use crate::redis::change::dump::{dump, restore};
-    pub use crate::redis::number::parse_integer;
-    pub use crate::redis::rdb::entry::{Entry, FIELD_OVERHEAD, Field, HashBuilder, Limits, Value};
-    pub use crate::redis::rdb::payload::assert_payload_bounded;
-    pub use crate::redis::rdb::{RdbError, Record, Snapshot, is_snapshot};
+    pub use annulus_redis::internal::{
+        Entry, FIELD_OVERHEAD, Field, HashBuilder, Limits, RdbError, Record, Snapshot, Value,
+        assert_payload_bounded, dump, is_snapshot, restore,
+    };
+    pub use annulus_redis::number::parse_integer;
 }

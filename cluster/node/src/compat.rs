@@ -5,5 +5,4 @@
 pub(crate) mod commands;
 mod event_loop;
 pub(crate) mod namespaces;
-pub(crate) mod redis;
 mod schema;

@@ -74,9 +74,9 @@ pub use crate::membership::ReplicationOptions;
 pub use crate::peers::links::{Lane, LinkDown, Links, NoLinks};
 pub use crate::redis::cluster::map_readers::RedisMapReaders;
 pub use crate::redis::commands::info::RedisTotals;
-pub use crate::redis::script::CpuClock;
-pub use crate::redis::script::cache::RedisScripts;
 pub use crate::requests::feed::FeedRule;
+pub use annulus_redis::internal::script::CpuClock;
+pub use annulus_redis::internal::script::cache::RedisScripts;
 // For the program and for backups; not a stable interface.
 #[doc(hidden)]
 pub use crate::context::admin::SlowLogs;
@@ -88,7 +88,7 @@ pub use crate::frontend::audit::{AUDIT, AuditedClient, Port as AuditedPort};
 #[doc(hidden)]
 pub use crate::anti_entropy::heartbeats::HeartbeatBoard;
 #[doc(hidden)]
-pub use crate::redis::extended::{EXTENDED_COMMANDS, ExtendedCommand};
+pub use annulus_redis::internal::extended::{EXTENDED_COMMANDS, ExtendedCommand};
 
 /// The state of a shard's replication services. `event_loop/services.rs` drives them.
 struct Replication {

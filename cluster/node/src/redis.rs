@@ -23,17 +23,11 @@
 pub(crate) mod changes;
 pub(crate) mod cluster;
 pub(crate) mod commands;
-mod compare;
 pub(crate) mod connection;
 mod error;
-mod error_code;
-pub(crate) mod extended;
 mod extension;
 pub(crate) mod input;
-pub(crate) mod script;
 mod slowlog;
-pub(crate) mod started_ttl;
-mod table;
 pub(crate) mod walk;
 
 use std::cell::Cell;
@@ -45,13 +39,16 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::KEY_SIZE_MAX;
 use annulus_engine::model::{Instant, NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::request::{Arguments, OwnedArguments, Parsed, parse, protocol_error};
-use annulus_net::redis::table::{COMMANDS, Class, Command, Verb, unknown};
 use annulus_net::server_connection::MemoryBudget;
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::operation::{Get, Operation};
 use annulus_net::wire::response::{Failure, ReadInfo};
 use annulus_net::wire::status::Status;
+use annulus_redis::internal::lookup::{self, TableEntry};
+use annulus_redis::internal::script;
+use annulus_redis::internal::script::cache::ShardScripts;
+use annulus_redis::request::{Arguments, OwnedArguments, Parsed, parse, protocol_error};
+use annulus_redis::table::{COMMANDS, Class, Command, Verb, unknown};
 
 use crate::Replication;
 use crate::accounting::quotas::Demand;
@@ -87,8 +84,6 @@ use crate::redis::connection::transaction::{self, Replay};
 use crate::redis::connection::{memory, quota};
 use crate::redis::error::CommandError;
 use crate::redis::input::InputMemory;
-use crate::redis::script::cache::ShardScripts;
-use crate::redis::table::TableEntry;
 
 /// Operations of all connections of a shard above which each connection has only one in flight. That keeps long
 /// pipelines below the limits at which other shards and nodes refuse requests.
@@ -433,7 +428,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         arguments: Arguments<'_>,
         out: &mut Vec<u8>,
     ) -> Begun {
-        let command = match table::find(arguments.get(0)) {
+        let command = match lookup::find(arguments.get(0)) {
             Some(TableEntry::Plain(command)) => command,
             Some(TableEntry::Extended(command)) => {
                 return scripting::begin(self, connection, session, command, arguments, out);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::address;
+use annulus_redis::internal::script::cache::{RedisScripts, ShardScripts};
 
 use crate::commands::redis::RedisBehaviour;
 use crate::delivery::answer::ConnectionKey;
@@ -18,7 +19,6 @@ use crate::redis::cluster::{EarlierMaps, SeenAvailability, map_version};
 use crate::redis::commands::database::databases;
 use crate::redis::commands::info::{RedisTotals, Statistics};
 use crate::redis::connection::session::RedisSession;
-use crate::redis::script::cache::{RedisScripts, ShardScripts};
 
 impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Sets the mode of new Redis databases. If all nodes have `None`, it is chosen from their durability and the

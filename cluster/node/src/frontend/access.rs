@@ -14,19 +14,19 @@ use std::rc::Rc;
 use annulus_engine::model::causality::ContextSecret;
 use annulus_engine::model::{NamespaceId, WallMicros};
 use annulus_net::login::{Credential, SECRET_SIZE, is_user_name};
-use annulus_net::redis::table::{self, Verb};
 use annulus_net::server_connection::{Caller, Gate, User};
 use annulus_net::wire::batch::Batch;
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::operation::Operation;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
+use annulus_redis::internal::extended::{ExtendedCommand, ExtendedVerb};
+use annulus_redis::table::{self, Verb};
 
 use crate::commands::AdminRequest;
 use crate::frontend::audit::{AuditedClient, Port, Subject};
 use crate::metadata::namespaces::{Namespace, Schema, Settings};
 use crate::metadata::users::{self, OPERATOR, Rights, SecretHash, cluster_right, right};
-use crate::redis::extended::{ExtendedCommand, ExtendedVerb};
 
 const LOG_IN: &str = "this cluster requires a login: set ANNULUS_LOGIN to the login that `annulus user add` printed, or \
                       use `annulus login`";
@@ -630,7 +630,7 @@ pub(crate) fn extended_rule(verb: ExtendedVerb) -> RedisRule {
 
 #[cfg(test)]
 mod tests {
-    use annulus_net::redis::table::{COMMANDS, Class};
+    use annulus_redis::table::{COMMANDS, Class};
 
     use super::*;
     use crate::commands::SlowQuery;

@@ -9,8 +9,8 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
-use annulus_net::redis;
 use annulus_net::wire::peek;
+use annulus_redis as redis;
 
 use crate::delivery::mesh::ShardMap;
 

@@ -24,9 +24,9 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 use annulus_net::address;
-use annulus_net::redis::reply::Reply;
-use annulus_net::redis::request::Arguments;
 use annulus_net::wire::hello::Node;
+use annulus_redis::reply::Reply;
+use annulus_redis::request::Arguments;
 use futures_channel::oneshot;
 use serde::{Deserialize, Serialize};
 

@@ -9,8 +9,8 @@
 //! that reaches [`PIPELINE_BYTES_MAX`] without reading, gets an error and is closed.
 
 use annulus_engine::model::Instant;
-use annulus_net::redis::request::Skip;
 use annulus_net::server_connection::{Charge, ConnectionOptions, Holding, MemoryBudget, Purpose};
+use annulus_redis::request::Skip;
 
 /// Bytes that every connection may hold or write; for more it needs a part of the shard's memory.
 pub(super) const SHORT: usize = MemoryBudget::ALLOWANCE;

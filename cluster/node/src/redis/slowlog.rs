@@ -6,10 +6,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::number::parse_integer;
-use annulus_net::redis::reply::Reply;
-use annulus_net::redis::request::Arguments;
 use annulus_net::server_connection::User;
+use annulus_redis::number::parse_integer;
+use annulus_redis::reply::Reply;
+use annulus_redis::request::Arguments;
 
 use crate::commands::{AdminRequest, NewestRequest, SLOW_ROWS_MAX, SlowQuery};
 use crate::context::done::Done;

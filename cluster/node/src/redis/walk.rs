@@ -15,11 +15,11 @@
 use annulus_cluster::map::MEMBERS_MAX;
 use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
 use annulus_engine::model::{NamespaceId, Token, TokenRange};
-use annulus_net::redis::reply::Reply;
-use annulus_net::redis::table::Verb;
-use annulus_net::redis::{glob, hash};
 use annulus_net::wire::response::{Failure, PageRef};
 use annulus_net::wire::scan::{KEYS_ONLY, QUORUM_REQUIRED, Scan};
+use annulus_redis::reply::Reply;
+use annulus_redis::table::Verb;
+use annulus_redis::{glob, hash};
 
 use crate::redis::changes::operation::error_of;
 use crate::redis::cluster::Share;

@@ -10,21 +10,21 @@
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, Timestamp};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::change::{Call, Data, Entry};
-use annulus_net::redis::expiry::to_unix_ms;
-use annulus_net::redis::reply::Reply;
-use annulus_net::redis::request::{Arguments, OwnedArguments};
-use annulus_net::redis::table::{COMMANDS, Verb};
 use annulus_net::wire::codec::size_u32;
 use annulus_net::wire::fields::{Ttl, Version};
 use annulus_net::wire::response::{ReadInfo, ValueRef};
+use annulus_redis::change::{Call, Data, Entry};
+use annulus_redis::expiry::to_unix_ms;
+use annulus_redis::internal::script::{self, Ending};
+use annulus_redis::internal::started_ttl::{StartedTtl, before_named_time};
+use annulus_redis::reply::Reply;
+use annulus_redis::request::{Arguments, OwnedArguments};
+use annulus_redis::table::{COMMANDS, Verb};
 
 use crate::context::Context;
 use crate::redis::changes::key_command::KeyCommand;
 use crate::redis::changes::watch;
 use crate::redis::input;
-use crate::redis::script::{self, Ending};
-use crate::redis::started_ttl::{StartedTtl, before_named_time};
 
 /// Most bytes of one reply, which is held in memory as a whole.
 pub(crate) const REPLY_BYTES_MAX: usize = 32 << 20;
@@ -120,7 +120,7 @@ impl Change {
     pub(crate) fn command_name(&self) -> &'static str {
         match self.commands.first() {
             Some((KeyCommand::Plain(verb), _)) => {
-                annulus_net::redis::table::COMMANDS[*verb as usize].name
+                annulus_redis::table::COMMANDS[*verb as usize].name
             }
             Some((KeyCommand::Delifeq, _)) => "delifeq",
             Some((KeyCommand::Dump, _)) => "dump",

@@ -9,7 +9,7 @@ use annulus_cluster::NodeId;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, Token};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::request::OwnedArguments;
+use annulus_redis::request::OwnedArguments;
 use futures_channel::oneshot;
 
 use crate::delivery::answer::Origin;

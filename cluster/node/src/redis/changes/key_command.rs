@@ -4,16 +4,14 @@
 //! may write. So the arguments are all that another shard or node needs to run it. The exception is the script of a user
 //! without the permission `write`: it counts as a read, so its change is never sent to another shard.
 
-use annulus_net::internal::{dump, restore};
-use annulus_net::redis::change::{Call, Entry, apply};
-use annulus_net::redis::request::Arguments;
-use annulus_net::redis::table::{COMMANDS, Verb};
-
-use crate::redis::compare;
-use crate::redis::extended::ExtendedVerb;
-use crate::redis::script::{self, Ending, Writes};
-use crate::redis::started_ttl::StartedTtl;
-use crate::redis::table::{self, TableEntry};
+use annulus_redis::change::{Call, Entry, apply};
+use annulus_redis::internal::extended::ExtendedVerb;
+use annulus_redis::internal::lookup::{self, TableEntry};
+use annulus_redis::internal::script::{self, Ending, Writes};
+use annulus_redis::internal::started_ttl::StartedTtl;
+use annulus_redis::internal::{compare, dump, restore};
+use annulus_redis::request::Arguments;
+use annulus_redis::table::{COMMANDS, Verb};
 
 /// Replaces the name `eval` while the database is over its storage quota. Clients cannot send it.
 pub(crate) const EVAL_WITHOUT_GROWTH: &[u8] = b"eval_without_growth";
@@ -42,14 +40,14 @@ impl KeyCommand {
     /// The command of a change that another shard or node has admitted. `None` if it is unknown or incomplete.
     pub(crate) fn decode(arguments: Arguments<'_>) -> Option<KeyCommand> {
         if arguments.get(0) == EVAL_WITHOUT_GROWTH {
-            let is_complete = table::find(b"eval")?.takes(arguments.len());
+            let is_complete = lookup::find(b"eval")?.takes(arguments.len());
             return is_complete.then_some(KeyCommand::Script(Writes::WithoutGrowth));
         }
         if arguments.get(0) == HOLD {
             let nanos = u64::from_le_bytes(arguments.get(1).try_into().ok()?);
             return Some(KeyCommand::Hold { nanos });
         }
-        let verb = match table::find(arguments.get(0)).filter(|it| it.takes(arguments.len()))? {
+        let verb = match lookup::find(arguments.get(0)).filter(|it| it.takes(arguments.len()))? {
             TableEntry::Plain(command) => return Some(KeyCommand::Plain(command.verb)),
             TableEntry::Extended(command) => ExtendedVerb::of(command),
         };
@@ -67,7 +65,7 @@ impl KeyCommand {
         }
     }
 
-    /// The verb, if the command is in `annulus_net::redis::table`.
+    /// The verb, if the command is in `annulus_redis::table`.
     pub(crate) fn verb(&self) -> Option<Verb> {
         match self {
             KeyCommand::Plain(verb) => Some(*verb),

@@ -19,9 +19,9 @@
 
 use annulus_engine::model::limits::KEY_SIZE_MAX;
 use annulus_engine::model::{NamespaceId, Token};
-use annulus_net::redis::request::OwnedArguments;
 use annulus_net::wire::codec::{Malformed, Reader, Write, size_u32};
 use annulus_net::wire::fields::{Ttl, Version};
+use annulus_redis::request::OwnedArguments;
 
 use crate::accounting::timing::Label;
 use crate::redis::changes::change::{BlindSet, Change, Framing};

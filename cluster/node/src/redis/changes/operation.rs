@@ -7,14 +7,14 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::VALUE_SIZE_CEILING;
 use annulus_engine::model::{NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::change::SetOptions;
-use annulus_net::redis::expiry::Unit;
-use annulus_net::redis::request::Arguments;
-use annulus_net::redis::table::Verb;
 use annulus_net::wire::fields::{Condition, Level, OnceId, OperationFlags};
 use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
 use annulus_net::wire::response::{self, Failure};
 use annulus_net::wire::status::{Class, Status};
+use annulus_redis::change::SetOptions;
+use annulus_redis::expiry::Unit;
+use annulus_redis::request::Arguments;
+use annulus_redis::table::Verb;
 
 use crate::context::Context;
 use crate::context::idempotency::InternalWriter;

@@ -24,12 +24,14 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::change::{Data, Entry};
 use annulus_net::server_connection::{Charge, MemoryBudget, Purpose};
 use annulus_net::wire::fields::{Condition, OperationFlags, Version};
 use annulus_net::wire::operation::{Get, Operation};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
+use annulus_redis::change::{Data, Entry};
+use annulus_redis::internal::script;
+use annulus_redis::internal::started_ttl::StartedTtl;
 
 use crate::context::Context;
 use crate::context::idempotency::InternalWriter;
@@ -38,6 +40,7 @@ use crate::delivery::answer::{Answer, Origin, REDIS_QUEUES, RedisOperationId};
 use crate::delivery::reply::Target;
 use crate::metadata::namespaces::Mode;
 use crate::metadata::upgrade::Feature;
+use crate::redis::RedisHandler;
 use crate::redis::changes::change::{Change, ReplyContext, entry_of, version_of};
 use crate::redis::changes::operation::{
     Expected, UNEXPECTED, Write, condition_level, get, idempotency_key, is_exact, with_decoded,
@@ -45,8 +48,6 @@ use crate::redis::changes::operation::{
 use crate::redis::changes::route::FORWARDED_BYTES_MAX;
 use crate::redis::changes::turns::{ScriptClient, Waiter};
 use crate::redis::changes::{hold, ttl, watch};
-use crate::redis::started_ttl::StartedTtl;
-use crate::redis::{RedisHandler, script};
 
 /// Limits of all queues of a shard: changes, and bytes of their arguments.
 const CHANGES_MAX: usize = 1 << 16;

@@ -421,11 +421,10 @@ fn direct_put<'a, D: Disk, R: Runtime>(
 /// The message with which another shard relays an INCR.
 #[cfg(test)]
 pub(crate) fn encoded_incr(token: Token, namespace: NamespaceId, key: &[u8]) -> Vec<u8> {
-    let (mut arguments, mut body) =
-        (annulus_net::redis::request::OwnedArguments::default(), Vec::new());
+    let (mut arguments, mut body) = (annulus_redis::request::OwnedArguments::default(), Vec::new());
     [&b"INCR"[..], key].iter().for_each(|argument| arguments.push(argument));
     let change =
-        Change::new(namespace, key, false).with(annulus_net::redis::table::Verb::Incr, arguments);
+        Change::new(namespace, key, false).with(annulus_redis::table::Verb::Incr, arguments);
     message::encode(&mut body, token, &change);
     body
 }

@@ -12,13 +12,13 @@
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, Token};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::number::parse_integer;
-use annulus_net::redis::reply::Reply;
-use annulus_net::redis::request::Arguments;
-use annulus_net::redis::table::Verb;
 use annulus_net::wire::fields::{Condition, OperationFlags, Version};
 use annulus_net::wire::operation::{Get, Operation};
 use annulus_net::wire::response::ValueRef;
+use annulus_redis::number::parse_integer;
+use annulus_redis::reply::Reply;
+use annulus_redis::request::Arguments;
+use annulus_redis::table::Verb;
 
 use crate::context::Context;
 use crate::context::idempotency::InternalWriter;

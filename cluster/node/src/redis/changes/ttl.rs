@@ -9,10 +9,10 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::Ttl;
+use annulus_redis::internal::started_ttl::StartedTtl;
 
 use crate::context::Context;
 use crate::metadata::namespaces::Mode;
-use crate::redis::started_ttl::StartedTtl;
 
 /// The TTL that the write of a key with this expiry time carries, or 0 if it carries the time.
 #[inline]

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use annulus_engine::model::{NamespaceId, Token, crc};
 use annulus_net::wire::status::Status;
+use annulus_redis::internal::script;
 
 use crate::delivery::answer::{ConnectionKey, Origin, RedisOperationId};
-use crate::redis::script;
 
 /// Whose turn a script uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

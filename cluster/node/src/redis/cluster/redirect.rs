@@ -14,14 +14,15 @@ use annulus_cluster::NodeId;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::request::Arguments;
+use annulus_redis::internal::lookup;
+use annulus_redis::request::Arguments;
 
 use crate::context::Context;
 use crate::health::abilities::TAKES_FORWARDS;
+use crate::redis::RedisHandler;
 use crate::redis::cluster::libraries::Quirk;
 use crate::redis::cluster::map_readers::{Reader, SlotMap};
 use crate::redis::cluster::{self, SLOTS, Share, ports};
-use crate::redis::{RedisHandler, table};
 
 /// The different slots that a connection must have used. A random key fits a map with a probability of at most a half.
 const SLOTS_MIN: u32 = 24;
@@ -139,7 +140,7 @@ impl SlotUsage {
         if is_plain || self.own.len() == SLOTS {
             return None;
         }
-        let key = arguments.get(table::find(arguments.get(0))?.keys(arguments).next()?);
+        let key = arguments.get(lookup::find(arguments.get(0))?.keys(arguments).next()?);
         let slot = usize::from(cluster::slot_of(key));
         self.all.insert(slot);
         self.extend_basis(slot);

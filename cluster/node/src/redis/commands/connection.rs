@@ -7,11 +7,12 @@ use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
 use annulus_net::hex;
 use annulus_net::login::SECRET_SIZE;
-use annulus_net::redis::glob;
-use annulus_net::redis::number::parse_integer;
-use annulus_net::redis::reply::Reply;
-use annulus_net::redis::request::{Arguments, OwnedArguments};
-use annulus_net::redis::table::{Command, Verb};
+use annulus_redis::glob;
+use annulus_redis::internal::lookup::{self, TableEntry};
+use annulus_redis::number::parse_integer;
+use annulus_redis::reply::Reply;
+use annulus_redis::request::{Arguments, OwnedArguments};
+use annulus_redis::table::{Command, Verb};
 
 use crate::frontend::access::{NO_LOGIN, RedisRule, redis_rule};
 use crate::frontend::audit::{AuditedClient, Port};
@@ -30,7 +31,6 @@ use crate::redis::connection::transaction::{
 };
 use crate::redis::connection::{quota, tracking};
 use crate::redis::error::{CommandError, LOG_IN};
-use crate::redis::table::{self, TableEntry};
 use crate::redis::{Begun, RedisHandler, refuse};
 
 const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -489,7 +489,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 session.reply(out, |reply| reply.text(&text));
             }
             Verb::Time => {
-                let unix = annulus_net::redis::expiry::to_unix_ms(self.cx.wall.as_millis());
+                let unix = annulus_redis::expiry::to_unix_ms(self.cx.wall.as_millis());
                 let micros = i64::try_from(self.cx.wall.0 % 1000).unwrap_or(0);
                 session.reply(out, |reply| {
                     reply.array(2);
@@ -516,7 +516,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 reply.array(0);
             }),
             Verb::Lastsave => {
-                let unix = annulus_net::redis::expiry::to_unix_ms(self.cx.wall.as_millis());
+                let unix = annulus_redis::expiry::to_unix_ms(self.cx.wall.as_millis());
                 session.reply(out, |reply| reply.integer(unix / 1000));
             }
             // Nobody has heard it.
@@ -643,22 +643,22 @@ fn client(session: &mut RedisSession, arguments: Arguments<'_>, out: &mut Vec<u8
 }
 
 fn commands(session: &mut RedisSession, arguments: Arguments<'_>, out: &mut Vec<u8>) {
-    let count = table::all().count();
+    let count = lookup::all().count();
     session.reply(out, |reply| match arguments.get(1) {
         b"" => {
             reply.array(count);
-            table::all().for_each(|command| command.describe(reply));
+            lookup::all().for_each(|command| command.describe(reply));
         }
         part if is(part, "count") => reply.count(count),
         part if is(part, "docs") => reply.map(0),
         part if is(part, "list") => {
             reply.array(count);
-            table::all().for_each(|command| reply.bulk(command.name().as_bytes()));
+            lookup::all().for_each(|command| reply.bulk(command.name().as_bytes()));
         }
         part if is(part, "info") => {
             reply.array(arguments.len() - 2);
             for name in arguments.from(2).iter() {
-                match table::find(name) {
+                match lookup::find(name) {
                     Some(command) => command.describe(reply),
                     None => reply.null_array(),
                 }
@@ -666,7 +666,7 @@ fn commands(session: &mut RedisSession, arguments: Arguments<'_>, out: &mut Vec<
         }
         part if is(part, "getkeys") && arguments.len() > 2 => {
             let of = arguments.from(2);
-            if !table::find(of.get(0)).is_some_and(|command| command.list_keys(of, reply)) {
+            if !lookup::find(of.get(0)).is_some_and(|command| command.list_keys(of, reply)) {
                 reply.error("ERR The command has no key arguments");
             }
         }

@@ -6,9 +6,9 @@
 use annulus_engine::disk::Disk;
 use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::number::parse_integer;
-use annulus_net::redis::request::Arguments;
-use annulus_net::redis::table::{Command, Verb};
+use annulus_redis::number::parse_integer;
+use annulus_redis::request::Arguments;
+use annulus_redis::table::{Command, Verb};
 
 use crate::commands::{AdminRequest, Named};
 use crate::frontend::access::Action;

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::reply::Reply;
-use annulus_net::redis::request::Arguments;
+use annulus_redis::reply::Reply;
+use annulus_redis::request::Arguments;
 
 use crate::context::Context;
 use crate::metadata::redis::DATABASES;

@@ -8,9 +8,9 @@ use std::cmp::Reverse;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, Token};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::request::{Arguments, OwnedArguments};
-use annulus_net::redis::table::{Command, Verb};
 use annulus_net::wire::fields::{OperationFlags, Ttl};
+use annulus_redis::request::{Arguments, OwnedArguments};
+use annulus_redis::table::{Command, Verb};
 
 use crate::delivery::answer::{ConnectionKey, RedisOperationId};
 use crate::frontend::reply_memory::ReplyKind;

@@ -17,8 +17,10 @@
 use annulus_engine::disk::Disk;
 use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::request::{Arguments, OwnedArguments};
-use annulus_net::redis::table::{COMMANDS, Class, Command, Verb};
+use annulus_redis::internal::extended::{ExtendedCommand, ExtendedVerb};
+use annulus_redis::internal::lookup::{self, TableEntry};
+use annulus_redis::request::{Arguments, OwnedArguments};
+use annulus_redis::table::{COMMANDS, Class, Command, Verb};
 
 use crate::context::Context;
 use crate::frontend::access::{Action, RedisRule, extended_rule, permits_on_cluster, redis_rule};
@@ -31,9 +33,7 @@ use crate::redis::changes::operation::plain_set;
 use crate::redis::connection::session::RedisSession;
 use crate::redis::connection::transaction::{Transaction, selected_database};
 use crate::redis::error::CommandError;
-use crate::redis::extended::{ExtendedCommand, ExtendedVerb};
 use crate::redis::slowlog::Slowlog;
-use crate::redis::table::{self, TableEntry};
 
 /// Checks that the connection's user may run the command in this database.
 #[inline]
@@ -146,7 +146,7 @@ pub(crate) fn authorize_queued<D: Disk, R: Runtime>(
     if session.client.user.is_none() && !handler.cx.schema.requires_login() {
         return Ok(());
     }
-    let command = match table::find(arguments.get(0)).expect("only known commands are queued") {
+    let command = match lookup::find(arguments.get(0)).expect("only known commands are queued") {
         TableEntry::Plain(command) => command,
         TableEntry::Extended(command) => {
             return authorize_queued_extended(handler, session, database, command, arguments);

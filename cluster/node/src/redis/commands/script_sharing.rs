@@ -16,6 +16,8 @@ use std::sync::Arc;
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
+use annulus_redis::internal::script::Digest;
+use annulus_redis::internal::script::cache::{self, RedisScripts, ShardScripts};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::StreamExt as _;
@@ -27,8 +29,6 @@ use crate::context::done::Done;
 use crate::delivery::answer::Origin;
 use crate::operator::redis_options::send_to_live_nodes;
 use crate::redis::RedisHandler;
-use crate::redis::script::Digest;
-use crate::redis::script::cache::{self, RedisScripts, ShardScripts};
 
 /// Longest wait for the other nodes, in nanoseconds.
 const SHARING_NANOS: u64 = 1_000_000_000;

@@ -9,10 +9,15 @@ use std::sync::Arc;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, WallMicros};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::change::{Call, Entry};
-use annulus_net::redis::reply::Reply;
-use annulus_net::redis::request::{Arguments, OwnedArguments};
-use annulus_net::redis::table::{COMMANDS, Verb};
+use annulus_redis::change::{Call, Entry};
+use annulus_redis::internal::extended::{ExtendedCommand, ExtendedVerb, KeyCountError};
+use annulus_redis::internal::lookup::TableEntry;
+use annulus_redis::internal::script::cache::{Origin, ShardScripts};
+use annulus_redis::internal::script::{self, Digest, Reader, SourceError, Writes};
+use annulus_redis::internal::started_ttl::StartedTtl;
+use annulus_redis::reply::Reply;
+use annulus_redis::request::{Arguments, OwnedArguments};
+use annulus_redis::table::{COMMANDS, Verb};
 
 use crate::accounting::timing::{Immediate, Label};
 use crate::commands::redis::ScriptRequest;
@@ -32,12 +37,7 @@ use crate::redis::connection::quota;
 use crate::redis::connection::session::{Access, RedisSession};
 use crate::redis::connection::step::{ScriptsStep, Step};
 use crate::redis::error::{CommandError, LOG_IN};
-use crate::redis::extended::{ExtendedCommand, ExtendedVerb, KeyCountError};
-use crate::redis::script::cache::{Origin, ShardScripts};
-use crate::redis::script::{self, Digest, Reader, SourceError, Writes};
 use crate::redis::slowlog::{Slowlog, SlowlogError};
-use crate::redis::started_ttl::StartedTtl;
-use crate::redis::table::TableEntry;
 use crate::redis::{Begun, RedisHandler, check_key, refuse};
 
 /// Why a command has not begun. The text of each error is its reply.

@@ -6,12 +6,13 @@
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, Token};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::request::Arguments;
-use annulus_net::redis::table::{Command, Verb};
 use annulus_net::wire::fields::{OperationFlags, Ttl};
 use annulus_net::wire::operation::{Get, Operation};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
+use annulus_redis::internal::started_ttl::StartedTtl;
+use annulus_redis::request::Arguments;
+use annulus_redis::table::{Command, Verb};
 
 use crate::delivery::answer::{Answer, ConnectionKey, RedisOperationId};
 use crate::delivery::reply::Target;
@@ -22,7 +23,6 @@ use crate::redis::changes::{route, ttl};
 use crate::redis::commands::permissions::authorize_read;
 use crate::redis::connection::session::{Access, RedisSession};
 use crate::redis::connection::step::Step;
-use crate::redis::started_ttl::StartedTtl;
 use crate::redis::{Begun, RedisHandler, refuse};
 
 /// Begins a command on one key.

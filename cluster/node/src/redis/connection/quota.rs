@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::request::{Arguments, OwnedArguments};
-use annulus_net::redis::table::{COMMANDS, Class, Command, Verb};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
+use annulus_redis::internal::lookup::{self, TableEntry, may_grow};
+use annulus_redis::request::{Arguments, OwnedArguments};
+use annulus_redis::table::{COMMANDS, Class, Command, Verb};
 
 use crate::accounting::quotas::{Account, Demand};
 use crate::context::Context;
@@ -21,7 +22,6 @@ use crate::frontend::entry;
 use crate::redis::changes::operation::error_of;
 use crate::redis::connection::session::RedisSession;
 use crate::redis::connection::transaction::selected_database;
-use crate::redis::table::{self, TableEntry, may_grow};
 use crate::redis::{Begun, RedisHandler, refuse};
 
 /// What a command with this number of keys is charged.
@@ -88,7 +88,7 @@ pub(crate) fn check_transaction<D: Disk, R: Runtime>(
     }
     let (mut database, mut accounts) = (session.client.database, BTreeMap::new());
     for arguments in session.transaction.as_ref()?.commands.iter().map(OwnedArguments::as_ref) {
-        let row = table::find(arguments.get(0));
+        let row = lookup::find(arguments.get(0));
         let command = row.and_then(TableEntry::plain);
         if command.is_some_and(|it| it.class == Class::Connection) {
             let selected = selected_database(arguments).filter(|_| !session.client.is_of_cluster);

@@ -4,7 +4,7 @@
 
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::request::Arguments;
+use annulus_redis::request::Arguments;
 
 use crate::delivery::answer::ConnectionKey;
 use crate::frontend::Wires;

@@ -18,10 +18,12 @@ use std::rc::Rc;
 
 use ahash::AHashMap;
 use annulus_engine::model::{Instant, NamespaceId, Token};
-use annulus_net::redis::reply::Reply;
-use annulus_net::redis::request::OwnedArguments;
 use annulus_net::server_connection::{Caller, MemoryBudget, User};
 use annulus_net::wire::status::Status;
+use annulus_redis::internal::error_code::ErrorCode;
+use annulus_redis::internal::script::{self, Digest};
+use annulus_redis::reply::Reply;
+use annulus_redis::request::OwnedArguments;
 
 use crate::accounting::quotas::{Account, Demand};
 use crate::delivery::answer::{Answer, ConnectionKey, RedisOperationId};
@@ -35,9 +37,7 @@ use crate::redis::connection::output::Output;
 use crate::redis::connection::step::{SessionEffects, Step, reply_to_get};
 use crate::redis::connection::tracking::KeyTracking;
 use crate::redis::connection::transaction::{Replay, Transaction, Watched, add_watched};
-use crate::redis::error_code::ErrorCode;
 use crate::redis::input::Input;
-use crate::redis::script::{self, Digest};
 
 /// Most commands that are under way.
 const COMMANDS_MAX: usize = 1024;

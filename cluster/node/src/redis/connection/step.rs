@@ -3,13 +3,13 @@
 //! Invariant: an operation that is complete has written exactly the replies of its commands.
 
 use annulus_engine::model::NamespaceId;
-use annulus_net::redis::change::WRONG_TYPE;
-use annulus_net::redis::hash;
-use annulus_net::redis::reply::Reply;
 use annulus_net::wire::codec::Reader;
 use annulus_net::wire::fields::Ttl;
 use annulus_net::wire::response::{Failure, ValueRef};
 use annulus_net::wire::status::Status;
+use annulus_redis::change::WRONG_TYPE;
+use annulus_redis::hash;
+use annulus_redis::reply::Reply;
 
 use crate::commands::AdminRequest;
 use crate::commands::redis::ScriptRequest;
@@ -401,10 +401,10 @@ fn new_id(answer: &Answer<'_>) -> Option<NamespaceId> {
 #[cfg(test)]
 mod tests {
     use annulus_engine::model::Timestamp;
-    use annulus_net::redis::request::OwnedArguments;
-    use annulus_net::redis::table::Verb;
     use annulus_net::wire::fields::Version;
     use annulus_net::wire::response::{ReadInfo, WriteInfo};
+    use annulus_redis::request::OwnedArguments;
+    use annulus_redis::table::Verb;
 
     use super::*;
 

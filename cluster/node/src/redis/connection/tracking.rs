@@ -9,13 +9,13 @@
 //!
 //! Invariant: every read that Redis would track is refused or invalidated. No invalidation interrupts the reply to EXEC.
 
-use annulus_net::redis::number::parse_integer;
-use annulus_net::redis::reply::Reply;
-use annulus_net::redis::request::{Arguments, OwnedArguments};
-use annulus_net::redis::table::Class;
+use annulus_redis::internal::lookup::{self, TableEntry};
+use annulus_redis::number::parse_integer;
+use annulus_redis::reply::Reply;
+use annulus_redis::request::{Arguments, OwnedArguments};
+use annulus_redis::table::Class;
 
 use crate::redis::input::SHORT;
-use crate::redis::table::{self, TableEntry};
 
 pub(crate) const NOT_CACHEABLE: &str = "ERR cannot track this read: Annulus does not support client-side caching; \
     turn off the client's cache, or use CLIENT TRACKING ON OPTIN with RESP3";
@@ -190,7 +190,7 @@ fn read_keys(arguments: Arguments<'_>) -> impl Iterator<Item = &[u8]> {
     let reads = |row: &TableEntry| {
         !row.writes() && row.plain().is_none_or(|it| it.class != Class::Connection)
     };
-    let row = table::find(arguments.get(0)).filter(reads);
+    let row = lookup::find(arguments.get(0)).filter(reads);
     row.into_iter().flat_map(move |it| it.keys(arguments)).map(move |at| arguments.get(at))
 }
 

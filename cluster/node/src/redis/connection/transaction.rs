@@ -6,18 +6,18 @@
 use std::collections::BTreeSet;
 
 use annulus_engine::model::NamespaceId;
-use annulus_net::redis::number::parse_integer;
-use annulus_net::redis::request::{Arguments, OwnedArguments};
-use annulus_net::redis::table::{Class, Verb};
 use annulus_net::wire::fields::Version;
+use annulus_redis::internal::extended::ExtendedVerb;
+use annulus_redis::internal::lookup::{self, TableEntry};
+use annulus_redis::number::parse_integer;
+use annulus_redis::request::{Arguments, OwnedArguments};
+use annulus_redis::table::{Class, Verb};
 
 use crate::accounting::timing::Timings;
 use crate::metadata::redis::DATABASES;
 use crate::redis::changes::key_command::KeyCommand;
 use crate::redis::check_key;
 use crate::redis::error::{CommandError, WATCHED_MAX};
-use crate::redis::extended::ExtendedVerb;
-use crate::redis::table::{self, TableEntry};
 
 /// Most bytes of the queued commands, counting [`COMMAND_BYTES`] for each and 8 for each argument.
 const BYTES_MAX: usize = 64 << 20;
@@ -172,7 +172,7 @@ transactions"
     pub(crate) fn plan(&self, mut database: u8, may_select: bool) -> Plan {
         let (mut plan, mut only, mut has_several) = (Plan::default(), None, false);
         for arguments in self.commands.iter().map(OwnedArguments::as_ref) {
-            let entry = table::find(arguments.get(0)).expect("only known commands are queued");
+            let entry = lookup::find(arguments.get(0)).expect("only known commands are queued");
             let command = match entry {
                 TableEntry::Plain(command) => command,
                 TableEntry::Extended(command) => {

@@ -150,7 +150,7 @@ fn redis_ttl_of_a_node_that_is_behind_starts_by_the_other_clocks() {
             clocks.assert_ttl(key, began_ms);
         }
         let named_ms = clocks.true_ms() + TTL_MS;
-        let unix_ms = annulus_net::redis::expiry::to_unix_ms(named_ms);
+        let unix_ms = annulus_redis::expiry::to_unix_ms(named_ms);
         clocks.redis(&format!("SET {0} 1 PXAT {unix_ms}\r\nINCR {0}", keys[0]));
         assert_eq!(clocks.read(&keys[0]), Some((b"2".to_vec(), named_ms)));
     }
@@ -218,7 +218,7 @@ fn redis_expiry_time_that_only_one_clock_has_reached_deletes_no_key() {
     ];
     let mut clocks = Clocks::new();
     let (keys, named_ms) = (clocks.keys(1, commands.len() + 1), clocks.true_ms() + TTL_MS);
-    let time = |ms| annulus_net::redis::expiry::to_unix_ms(ms).to_string();
+    let time = |ms| annulus_redis::expiry::to_unix_ms(ms).to_string();
     clocks.set_error(1, ERROR_US);
     for (command, key) in commands.iter().zip(&keys[1..]) {
         clocks.redis(&command.replace("key", key).replace("time", &time(named_ms)));

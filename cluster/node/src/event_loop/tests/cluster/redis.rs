@@ -1,11 +1,11 @@
 //! Which node gets the changes of a Redis client, and how they meet the writes of native clients.
 
 use annulus_net::wire::operation::Delete;
+use annulus_redis::internal::script::Digest;
 
 use super::*;
 use crate::delivery::mesh::EXTENSION_WRITE;
 use crate::metadata::upgrade::Feature;
-use crate::redis::script::Digest;
 
 const CONNECTION: ConnectionKey = ConnectionKey(1);
 

@@ -9,9 +9,11 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::VALUE_SIZE_CEILING;
 use annulus_engine::model::{NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::change::Entry;
 use annulus_net::server_connection::{MemoryBudget, Purpose};
 use annulus_net::wire::fields::Version;
+use annulus_redis::change::Entry;
+use annulus_redis::internal::script;
+use annulus_redis::internal::started_ttl::StartedTtl;
 
 use super::{BATCH_REPLY_BYTES, BATCH_WORK_BYTES, ChangeQueues, InFlight, Queue, Queued};
 use crate::context::Context;
@@ -19,8 +21,6 @@ use crate::context::responder::StoredValue;
 use crate::delivery::answer::RedisOperationId;
 use crate::redis::changes::change::ReplyContext;
 use crate::redis::changes::ttl;
-use crate::redis::script;
-use crate::redis::started_ttl::StartedTtl;
 
 impl ChangeQueues {
     /// See [`Responder::reapply_redis_changes`](crate::context::responder::Responder::reapply_redis_changes).

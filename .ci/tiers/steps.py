@@ -15,7 +15,13 @@ def client_suite(name: str, *paths: str, probe: str = "") -> Step:
 
 
 RUST = ("*.rs", "*/Cargo.toml")
-SIMULATED = (*crates("engine", "net/wire", "cluster"), "net/src/*", "net/Cargo.toml", "tests/src/*", "tests/Cargo.toml")
+SIMULATED = (
+    *crates("engine", "net/wire", "net/redis", "cluster"),
+    "net/src/*",
+    "net/Cargo.toml",
+    "tests/src/*",
+    "tests/Cargo.toml",
+)
 STORAGE = crates("engine", "cluster", "src/server")
 PROTOCOL = (*crates("net/wire", "net/conformance"), "net/vectors.json")
 RUST_DRIVER = (*PROTOCOL, *crates("net/client", "engine/model"))
@@ -31,6 +37,7 @@ TEST_INPUTS = (
     "docs/operating/*",
     "docs/using/rust.md",
     "net/vectors.json",
+    "net/redis/*",
     "net/wire/*",
     "tests/fuzz/*",
     "tests/released/*",
@@ -72,6 +79,7 @@ PROCESS_MODULES = {
     "cluster/*.rs": ("released", "three_nodes"),
     "cluster/node/src/redis*": ("redis",),
     "engine/*.rs": ("released", "disk_full", "kill_nine"),
+    "net/redis/*": ("redis", "released", "connections", "hostile"),
     "net/src/*": ("released", "connections", "hostile"),
     "net/wire/*.rs": ("released",),
     "net/client/src/*": ("drivers", "failover"),
@@ -101,8 +109,8 @@ STEPS = (
     client_suite("java", *PROTOCOL, "net/java/*", "docs/using/java.md", *DRIVER_INPUTS),
     client_suite("rust", *RUST_DRIVER, "docs/using/rust.md"),
     client_suite("faults", *WHEEL, "net/go/*", "net/java/*", "tests/src/bin/driver_faults/*", "tests/porcupine/*"),
-    client_suite("redis", "net/src/*redis*", "cluster/node/*redis*"),
-    client_suite("restart", "cluster/node/*redis*", "cluster/node/*/map_readers.rs", "cluster/node/*/live_nodes.rs"),
+    client_suite("redis", "net/redis/*", "cluster/node/*redis*"),
+    client_suite("restart", "net/redis/*", "cluster/node/*redis*"),
     client_suite("bucket", *crates("cluster/backup")),
     client_suite("pages", *WHEEL, "docs/using/*.md", "docs/get-started.md"),
     Step(

@@ -1,4 +1,4 @@
-//! The connections of a node: to clients of the native and the Redis protocol, and to other nodes.
+//! The connections of a node: to clients of the native protocol, and to other nodes.
 //! `docs/reference/protocol.md` specifies the native protocol.
 //!
 //! Applications should depend on `annulus-client`, which builds neither the storage engine nor io_uring. This crate

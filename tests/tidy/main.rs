@@ -22,10 +22,20 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("annulus-client", &["annulus-model", "annulus-wire", "annulus-net"]),
     ("annulus-engine", &["annulus-model"]),
     ("annulus-conformance", &["annulus-model", "annulus-wire"]),
+    ("annulus-redis", &["annulus-model", "annulus-wire"]),
     // Only its tests and examples use `annulus-conformance`.
-    ("annulus-net", &["annulus-wire", "annulus-client", "annulus-engine", "annulus-conformance"]),
+    (
+        "annulus-net",
+        &[
+            "annulus-wire",
+            "annulus-client",
+            "annulus-redis",
+            "annulus-engine",
+            "annulus-conformance",
+        ],
+    ),
     ("annulus-cluster", &["annulus-engine", "annulus-net"]),
-    ("annulus-node", &["annulus-engine", "annulus-net", "annulus-cluster"]),
+    ("annulus-node", &["annulus-engine", "annulus-net", "annulus-redis", "annulus-cluster"]),
     ("annulus-backup", &["annulus-engine", "annulus-net", "annulus-cluster", "annulus-node"]),
     ("annulus-tuning", &["annulus-engine"]),
     ("annulus-commit", &[]),
@@ -69,8 +79,8 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// without our drivers, whose overhead would otherwise be part of the limit.
 const URING_PATHS: &[&str] = &["engine/src/driver/", "net/src/driver/", "bench/src/bare/"];
 
-/// The sources of `annulus-net` and of the two crates that it exports.
-const NET_PATHS: &[&str] = &["net/src/", "net/wire/src/", "net/client/src/"];
+/// The sources of `annulus-net` and of the crates that it exports.
+const NET_PATHS: &[&str] = &["net/src/", "net/wire/src/", "net/client/src/", "net/redis/src/"];
 
 const NODE: &str = "cluster/node/src/";
 
@@ -92,6 +102,7 @@ const NODE_LAYERS: &[&[&str]] = &[
     &["requests"],
     &["anti_entropy"],
     &["frontend"],
+    &["native", "redis"],
     &["event_loop"],
     &["compat", "internal"],
 ];
@@ -317,7 +328,7 @@ fn clients_build_neither_the_engine_nor_zstd() {
             }
         }
         assert!(built.contains("annulus-model") && built.contains("aws-lc-sys"), "{built:?}");
-        for name in ["annulus-engine", "zstd-sys", "glommio", "io-uring"] {
+        for name in ["annulus-engine", "zstd-sys", "glommio", "io-uring", "mlua"] {
             assert!(!built.contains(name), "{path}: {client} builds {name}");
         }
     }
@@ -498,6 +509,24 @@ fn node_modules_import_only_lower_layers() {
     assert_none("imports from the same or a higher layer", &found);
 }
 
+/// The services reach the Redis port only through the trait `Extension`.
+#[test]
+fn services_and_the_native_port_do_not_name_redis() {
+    let folders = ["requests", "membership", "anti_entropy", "replica", "native"];
+    let (mut count, mut found) = (0, Vec::new());
+    for source in sources() {
+        let Some(path) = source.path.strip_prefix(NODE) else { continue };
+        if folders.contains(&path.split(['/', '.']).next().unwrap()) {
+            count += 1;
+            let lines = source.text.lines().zip(1..);
+            let named = lines.filter(|(line, _)| line.to_lowercase().contains("redis"));
+            found.extend(named.map(|(_, number)| format!("{}:{number}", source.path)));
+        }
+    }
+    assert!(count > 100, "{count} files");
+    assert_none("lines that name Redis", &found);
+}
+
 /// A service keeps its state and the results of its tasks in its own folder.
 #[test]
 fn shared_context_does_not_grow() {
@@ -529,8 +558,11 @@ fn node_uses_no_threads_sockets_clocks_or_files() {
     ];
     // Released functions that only the program calls: one resolves host names, the other reads `/proc`.
     let blocking = ["cluster/node/src/metadata/members.rs", "cluster/node/src/metrics/process.rs"];
-    let found =
-        violations(|source| source.is_in(&[NODE]), &words, |source, _| source.is_in(&blocking));
+    let found = violations(
+        |source| source.is_in(&[NODE, "net/redis/src/"]),
+        &words,
+        |source, _| source.is_in(&blocking),
+    );
     assert_none("the node uses only Disk and Runtime", &found);
 }
 

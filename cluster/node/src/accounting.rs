@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! quotas         the rates and the storage that a namespace may use
+//! throttle       pauses the connections that keep exceeding them
 //! sizes, groups  estimates the size of each namespace, and finds its largest groups
 //! hot            the keys and partitions with the most load
 //! timing, trace  why requests are slow, and the steps of one request

@@ -8,8 +8,9 @@
 //!                            -> key of another shard: forwarded, answered with that shard's reply
 //! turn()  finished tasks, visible writes, messages, deadlines -> answers
 //! ```
-//! `connections.rs` and `redis.rs` pass received bytes to the frontend, `done.rs` handles finished tasks, `writes.rs`
-//! answers visible writes, `services.rs` drives replication, and `reopen.rs` reopens a failed store.
+//! `connections.rs` and `redis.rs` pass received bytes to the ports, and `clients.rs` returns the answers to them.
+//! `done.rs` handles finished tasks, `writes.rs` answers visible writes, `services.rs` drives replication, and
+//! `reopen.rs` reopens a failed store.
 //! `context/admission.rs` describes where requests wait, and how overload is handled.
 //!
 //! Invariants: every request is answered once; a write is answered only when the log reports it as visible;

@@ -1,8 +1,7 @@
-//! The client side of a shard: decodes requests, checks permissions, passes the requests to replication, and writes
-//! the answers to the connections.
+//! What both client ports need: permissions, the audit log, the entrance to the services, and the memory of replies.
 //!
-//! `native/` and `redis/` implement the two protocols. Both pass each request to `entry.rs`, which counts,
-//! authorizes, audits, limits and routes it. `clients.rs` routes its answer.
+//! `native/` and `redis/` pass each request to `entry.rs`, which counts, authorizes, audits, limits and routes it.
+//! `event_loop/clients.rs` returns its answer to the port.
 
 pub(crate) mod access;
 pub(crate) mod audit;

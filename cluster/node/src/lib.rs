@@ -5,7 +5,8 @@
 //!
 //! ```text
 //! event_loop          ShardServer: runs one loop iteration and dispatches finished tasks
-//! frontend            client connections, permissions, the native and Redis protocols
+//! native, redis       the two client ports
+//! frontend            what both need: permissions, the audit log, the entrance, the memory of replies
 //! anti_entropy        what each replica has seen, and how it fetches what it lacks
 //! requests            gets, writes, scans and feeds, from their admission to their reply
 //! operator            admin commands that concern the whole cluster

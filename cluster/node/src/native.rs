@@ -1,4 +1,5 @@
-//! Connections of the native protocol, and the order of their operations on a key.
+//! The port of the native protocol: its connections, and the order of their operations on a key. `handler.rs` begins
+//! each request, and `clients.rs` writes its answer.
 
 pub(crate) mod batch_quota;
 pub(crate) mod changes;

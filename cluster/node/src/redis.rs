@@ -2,21 +2,13 @@
 //! clients, on the namespaces `redis-0` to `redis-15`.
 //!
 //! ```text
-//! bytes (input.rs) -> command -> GET, SET: one operation (single_key.rs)
-//!                             -> several keys: one for each (keys.rs)        -> replies in order: session.rs
-//!                             -> else a change (change.rs): it reads the key, or goes to the key's queue
-//!                                (route.rs, message.rs, queue.rs)
+//! bytes (input.rs) -> commands/ -> GET, SET: one operation
+//!                               -> several keys: one for each                  -> connection/: replies in order
+//!                               -> else changes/: a read, or the key's queue
 //! ```
-//! `step.rs` has the state of an operation, `operation.rs` its reads and writes, and `ttl.rs` their TTLs.
-//! `connection.rs` has the commands
-//! that need no key, `transaction.rs` plans EXEC, `watch.rs` compares watched keys, `database.rs` has the commands on
-//! whole databases, `walk.rs` their pages, `ports.rs` the other nodes' ports,
-//! `cluster.rs` what clients of clusters ask, `info.rs` INFO, `slowlog.rs` SLOWLOG, `output.rs` the memory for replies,
-//! `memory.rs` the connections that wait for memory, `permissions.rs` who may run what, `quota.rs` how much,
-//! `error.rs` why a command is refused. `table.rs` lists all commands, `scripting.rs` begins those of `extended.rs`,
-//! `script.rs` runs Lua scripts, `turns.rs` decides whose script runs next, and `script_sharing.rs` exchanges
-//! scripts with the other nodes. `screening.rs` redirects commands and guards client-side caches, and `listing.rs`
-//! or `own_slots.rs` divides a listing among the nodes.
+//! `cluster/` serves Redis Cluster clients. `walk.rs` and `slowlog.rs` hold the state of commands that run in several
+//! steps, and the replication services call the port through `extension.rs`. The crate `annulus-redis` parses commands,
+//! applies them to a value, and runs scripts.
 //!
 //! Invariant: every command gets one reply, in its order. A command that may not begin yet stays in the session.
 

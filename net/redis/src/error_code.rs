@@ -7,6 +7,7 @@ pub enum ErrorCode {
     Uncertain,
     /// `OOM`: the database has reached its storage quota.
     OverQuota,
+    /// Any other error.
     Other,
 }
 

@@ -1,4 +1,4 @@
-//! The rows of `table.rs` that `crate::table` lacks, because its released types cannot gain variants.
+//! The commands that `table.rs` lacks, because its released types cannot gain variants.
 
 use std::ops::Range;
 
@@ -9,6 +9,7 @@ use crate::table::Class;
 
 /// A command of this table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "each variant is named after its command")]
 pub enum ExtendedVerb {
     Delifeq,
     Dump,
@@ -33,7 +34,7 @@ pub struct ExtendedCommand {
     pub arity: i64,
 }
 
-/// The Redis commands that are not in `crate::table`.
+/// The Redis commands that are not in `annulus_redis::table`.
 pub static EXTENDED_COMMANDS: &[ExtendedCommand] = &[
     ExtendedCommand { verb: ExtendedVerb::Delifeq, name: "delifeq", arity: 3 },
     ExtendedCommand { verb: ExtendedVerb::Dump, name: "dump", arity: 2 },
@@ -49,6 +50,7 @@ pub static EXTENDED_COMMANDS: &[ExtendedCommand] = &[
 
 /// Why the number of keys of EVAL is invalid. The text of each error is its reply.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error describes it")]
 pub enum KeyCountError {
     #[error("ERR value is not an integer or out of range")]
     NotAnInteger,

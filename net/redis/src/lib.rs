@@ -2,9 +2,11 @@
 //! value. Pure: the shard server reads and writes the keys (`cluster/node/src/redis.rs`).
 //!
 //! ```text
-//! bytes -> request.rs -> table.rs: which command  -> get, set: one operation
+//! bytes -> request.rs -> lookup.rs: which command -> get, set: one operation
 //!                                                 -> else change.rs: old value, arguments -> new value, reply
 //! ```
+//! `script.rs` runs Lua scripts on a value, and `rdb.rs` reads snapshots and the payloads of DUMP.
+//!
 //! Invariant: texts and rules are those of Redis 7.2, because clients match them.
 
 pub mod change;

@@ -1,6 +1,6 @@
 //! The table of all Redis commands that the node knows. Every name is looked up here.
 //!
-//! The rows come from `crate::table`, whose released types cannot gain variants, and from `extended.rs`.
+//! The rows come from `table.rs`, whose released types cannot gain variants, and from `extended.rs`.
 //!
 //! Invariant: no name has two rows.
 
@@ -12,7 +12,9 @@ use crate::table::{self as plain, COMMANDS, Class, Command};
 /// A row of the table.
 #[derive(Clone, Copy, Debug)]
 pub enum TableEntry {
+    /// From `table.rs`.
     Plain(&'static Command),
+    /// From `extended.rs`.
     Extended(&'static ExtendedCommand),
 }
 
@@ -59,6 +61,7 @@ impl TableEntry {
         }
     }
 
+    /// The row, if it comes from `table.rs`.
     pub fn plain(self) -> Option<&'static Command> {
         match self {
             TableEntry::Plain(command) => Some(command),

@@ -55,6 +55,7 @@ pub enum Ending {
 pub struct Digest([u8; 20]);
 
 impl Digest {
+    /// Hashes the text of a script.
     pub fn of(bytes: &[u8]) -> Digest {
         let sha1 = digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes);
         Digest(sha1.as_ref().try_into().expect("SHA-1 has 20 bytes"))
@@ -74,6 +75,7 @@ impl std::fmt::Display for Digest {
 
 /// Why a text is not accepted as a script. The text of each error is its reply.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error describes it")]
 pub enum SourceError {
     #[error("ERR script too large: it has {0} bytes, and the limit is {SOURCE_SIZE_MAX}")]
     TooLarge(usize),
@@ -92,7 +94,9 @@ pub enum SourceError {
 /// The text of a script that compiles.
 #[derive(Debug)]
 pub struct Script {
+    /// The digest of `text`.
     pub digest: Digest,
+    /// With the shebang line, if there is one.
     pub text: Box<[u8]>,
     /// The shebang line has the flag `no-writes`.
     pub is_read_only: bool,
@@ -149,6 +153,7 @@ fn forbids_writes(shebang: &str) -> Result<bool, SourceError> {
 /// Whether a script may run commands that write.
 #[derive(Clone, Debug)]
 pub enum Writes {
+    /// All commands are allowed.
     Allowed,
     /// The database is over its storage quota, so only commands that add no data are allowed.
     WithoutGrowth,
@@ -161,8 +166,11 @@ pub enum Writes {
 /// A user without the permission `write`, as the error and the audit log name it.
 #[derive(Debug)]
 pub struct Reader {
+    /// The name of the user.
     pub name: String,
+    /// The address of its client.
     pub from: Option<IpAddr>,
+    /// The name of the database.
     pub namespace: String,
     /// Writes the refusal of a command to the audit log.
     pub audit: fn(&Reader, &str, WallMicros),

@@ -4,10 +4,11 @@
 //! module, and logs nothing then.
 
 /// Modules that log something, by the first part of their path.
-const CRATES: [&str; 7] = [
+const CRATES: [&str; 8] = [
     "annulus",
     "annulus_engine",
     "annulus_net",
+    "annulus_redis",
     "annulus_cluster",
     "annulus_node",
     "annulus_backup",
@@ -81,6 +82,11 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
     ("annulus_node::context::peers", "annulus_node::peers"),
     ("annulus_node::context::groups", "annulus_node::accounting::groups"),
     ("annulus_node::context::timing", "annulus_node::accounting::timing"),
+    ("annulus_node::frontend::native", "annulus_node::native"),
+    ("annulus_node::frontend::redis", "annulus_node::redis"),
+    ("annulus_node::frontend::slow_readers", "annulus_node::event_loop::slow_readers"),
+    ("annulus_node::redis::script", "annulus_redis::script"),
+    ("annulus_node::redis::transaction", "annulus_node::redis::connection::transaction"),
 ];
 
 /// Log targets that the log still shows, each with the module that contains its code. The first match applies.
@@ -256,6 +262,8 @@ mod tests {
             ("annulus::replication::gossip=warn,annulus::replication=debug", membership, false),
             ("annulus_node::replication=warn,annulus::replication=debug", clock, false),
             ("info,annulus::shard=debug", "annulus_node::context", true),
+            ("off,annulus_node=debug", "annulus_redis::script::interpreter", true),
+            ("off,annulus_node::frontend=debug", "annulus_redis::script::interpreter", true),
             ("off,annulus_node::replication::rebalance=debug", rebalance, true),
             ("off,annulus::replication::rebalance=debug", rebalance, true),
             ("off,annulus::pump::replication=debug", rebalance, true),

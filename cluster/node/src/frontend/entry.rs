@@ -7,7 +7,7 @@
 //! ```
 //! A Redis command may consist of several requests. It passes [`authorize`] as a whole before the first one begins, so
 //! that a refused command changes nothing. A command that reads or writes in several steps passes [`admit`] for each.
-//! Its quota is checked once too (`redis/quota.rs`). Requests from other shards and nodes are not charged again.
+//! Its quota is checked once too (`redis/connection/quota.rs`). Requests from other shards and nodes are not charged again.
 //!
 //! Invariant: a request is refused before anything is done, or it gets exactly one answer. Admitting and routing an
 //! operation on a key of this shard does not allocate.

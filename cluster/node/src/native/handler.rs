@@ -1,4 +1,4 @@
-//! Passes the decoded requests of the native protocol, and those that other shards forward, to `entry.rs`.
+//! Passes the decoded requests of the native protocol to `entry.rs`.
 //!
 //! Invariant: the common cases (a read from memory or cache, a blind write) neither allocate nor start a task.
 

@@ -1,4 +1,13 @@
 //! Commands that read and write one key as a unit, and the queues that order them.
+//!
+//! ```text
+//! change, key_command  the commands of one unit
+//! route, message       its way to the shard and node that queue the changes of its key
+//! queue, turns         applies the changes of a key in batches; decides whose script runs next
+//! operation, ttl       the gets and puts that result
+//! watch                compares watched keys
+//! transfer, hold       RENAME and COPY
+//! ```
 
 pub(crate) mod change;
 pub(crate) mod hold;

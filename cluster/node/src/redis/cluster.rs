@@ -2,7 +2,7 @@
 //!
 //! The 16,384 slots are spread evenly over the nodes that are up, by the same rule on every node. Any node can execute any
 //! command, so an outdated map still works. `redirect.rs` leads its client to the current one, and `listing.rs` keeps that
-//! client's listings complete meanwhile.
+//! client's listings complete meanwhile. Both infer the client's map from `map_readers.rs` and `libraries.rs`.
 //!
 //! Invariant: the shares of one map contain each key exactly once.
 

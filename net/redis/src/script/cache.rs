@@ -44,7 +44,9 @@ pub fn adopt(scripts: &RedisScripts, text: &[u8], origin: Origin) -> Result<(), 
 /// The command that added a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
+    /// EVAL, whose scripts evict only each other.
     Eval,
+    /// SCRIPT LOAD.
     Load,
 }
 
@@ -119,10 +121,12 @@ impl ShardScripts {
         ShardScripts { shared, used: BTreeMap::new() }
     }
 
+    /// The script with this digest, if the cache contains it.
     pub fn find(&mut self, digest: Digest) -> Option<Arc<Script>> {
         self.cached(digest).map(|cached| Arc::clone(&cached.script))
     }
 
+    /// The same, with the command that added it.
     pub fn find_with_origin(&mut self, digest: Digest) -> Option<(Arc<Script>, Origin)> {
         self.cached(digest).map(|cached| (Arc::clone(&cached.script), cached.origin))
     }

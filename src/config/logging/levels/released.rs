@@ -10,7 +10,7 @@ use super::{check, shown_target, with_moved_targets};
 
 const RECORD: &str = include_str!("../../../../tests/released/log_targets.txt");
 /// The crates of the program, with the directories of their root modules.
-const CRATES: [(&str, &str); 12] = [
+const CRATES: [(&str, &str); 13] = [
     ("annulus::cli", "src/cli"),
     ("annulus_admin", "src/admin"),
     ("annulus_backup", "cluster/backup/src"),
@@ -21,6 +21,7 @@ const CRATES: [(&str, &str); 12] = [
     ("annulus_model", "engine/model/src"),
     ("annulus_net", "net/src"),
     ("annulus_node", "cluster/node/src"),
+    ("annulus_redis", "net/redis/src"),
     ("annulus_server", "src/server"),
     ("annulus_tuning", "tuning/src"),
 ];

@@ -3,7 +3,7 @@
 //! Invariant: a shard has one ring, created and used on its own thread. All file I/O and (through
 //! `net`) all sockets go through it; glommio provides thread pinning and background tasks.
 //!
-//! - [`ring`]: the ring, operations as futures. [`buffers`]: receive buffers provided to the kernel.
+//! - `uring`: the ring, operations as futures. [`buffers`]: receive buffers provided to the kernel.
 //!   `ledger`: which of them the kernel still uses.
 //! - [`signal`]: wakes a sleeping shard, from any thread. [`refusal`]: why the kernel refused a ring.
 //! - [`files`]: [`crate::disk::Disk`]. [`executor`]: [`crate::runtime::Runtime`].
@@ -25,20 +25,25 @@ mod ledger;
 mod mapping;
 pub mod refusal;
 mod region;
-pub mod ring;
 mod share;
 pub mod signal;
 mod slice;
 mod spin;
 mod task_queue;
+mod uring;
 mod yielding;
 
 pub use buffers::BufferRing;
 pub use executor::{ShardRuntime, ThreadOptions, host_clocks, probe_backend, start_shard};
 pub use files::RingDisk;
 pub use host::{HostOptions, Turn, drive, host};
-pub use ring::{Completion, NETWORK, Ring, RingConfig};
 pub use signal::RingWaker;
+pub use uring::{Completion, NETWORK, Ring, RingConfig};
 
 #[cfg(test)]
 mod tests;
+
+/// The released path of `uring.rs`.
+pub mod ring {
+    pub use super::uring::*;
+}

@@ -4,7 +4,7 @@
 //! Invariant: a kernel is judged by probing it, never by its release. Distributions backport
 //! io_uring features to old kernels, and disable parts of new ones.
 //!
-//! Numbers are those of Linux' `include/uapi/linux/io_uring.h`; a test in `driver/ring.rs` checks
+//! Numbers are those of Linux' `include/uapi/linux/io_uring.h`; a test in `driver/uring.rs` checks
 //! that they are the ones it sends.
 
 /// The first release that has everything; for messages only.

@@ -10,7 +10,7 @@
 //! |---|---|---|
 //! | blocks: token column, offsets, records; none, LZ4 or zstd | no, `cache.rs` holds some | `block.rs` |
 //! | of them, those of a long value: in parts, each compressed and checked separately | no | `long.rs` |
-//! | filter: blocked bloom, one cache line a probe | if it fits | `filter.rs` |
+//! | filter: blocked bloom, one cache line a probe | if it fits | `bloom_filter.rs` |
 //! | index: first token and position of each block | if it fits, with a radix directory; else in pages | `index.rs`, `pages.rs` |
 //! | partitions: number, generations, records and bytes of each | yes | `format.rs` |
 //! | namespaces (optional, after the partitions): the blocks of each | the IDs and some lists | `namespaces.rs` |
@@ -25,10 +25,10 @@
 
 pub(crate) mod bad_sectors;
 pub mod block;
+mod bloom_filter;
 pub(crate) mod check;
 mod codec;
 mod file_cache;
-pub mod filter;
 pub mod format;
 mod groups;
 pub mod index;
@@ -51,8 +51,8 @@ mod tests;
 pub mod writer;
 
 pub use block::Block;
+pub use bloom_filter::BlockedBloom;
 pub(crate) use file_cache::{FileCache, TableFile};
-pub use filter::BlockedBloom;
 pub use format::{BlockHandle, Codec, PartitionRun, TableId, TableIdentity, TableMeta, file_salt};
 pub use index::TokenIndex;
 pub(crate) use long::SHORT_BLOCK_MAX;
@@ -62,3 +62,8 @@ pub(crate) use stored::{MergeBlock, StoredBlock};
 pub(crate) use table::Located;
 pub use table::Table;
 pub use writer::{TableOptions, TableWriter};
+
+/// The released path of `bloom_filter.rs`.
+pub mod filter {
+    pub use super::bloom_filter::*;
+}

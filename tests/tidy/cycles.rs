@@ -17,7 +17,7 @@ const KNOWN_CYCLES: &[&str] = &[
     "cluster/node/src/requests/feed/: cursor history present",
     "cluster/src/message/: codec keys",
     "cluster/src/repair/: merkle reading",
-    "engine/src/driver/: executor fallback files ledger ring task_queue",
+    "engine/src/driver/: executor fallback files ledger task_queue uring",
     "engine/src/log/: large prepare state task wait writer",
     "engine/src/log/: loss replay",
     "engine/src/sstable/: pages rebuild resident table",

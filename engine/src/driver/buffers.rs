@@ -14,7 +14,7 @@ use io_uring::types::BufRingEntry;
 
 use super::ledger::Held;
 use super::mapping::Mapping;
-use super::ring::{Ring, WeakRing};
+use super::uring::{Ring, WeakRing};
 use crate::error::{Error, Result};
 
 /// A group of equal buffers for the receives of one ring.

@@ -29,10 +29,10 @@ use futures_util::task::AtomicWaker;
 use glommio::{Latency, LocalExecutor, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle};
 
 use super::affinity::Affinity;
-use super::ring::{Ring, RingConfig};
 use super::share::BackgroundShare;
 use super::signal::Signal;
 use super::task_queue::TaskQueue;
+use super::uring::{Ring, RingConfig};
 use super::yielding::ThreadClocks;
 use super::{files, refusal, slice};
 use crate::error::{Error, Result};

@@ -20,8 +20,8 @@ use self::entry::{Entry, completion};
 use self::sockets::Sockets;
 use self::workers::Workers;
 use super::executor::monotonic;
-use super::ring::Completion;
 use super::signal::Signal;
+use super::uring::Completion;
 use crate::model::Instant;
 
 /// After a check of the sockets that found nothing, the next one is skipped within this many nanoseconds. The loop

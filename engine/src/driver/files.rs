@@ -25,7 +25,7 @@ use io_uring::{opcode, types};
 
 use super::bulk::{self, BulkWork};
 use super::descriptors::note_shortage;
-use super::ring::{KeepAlive, Ring, Weight};
+use super::uring::{KeepAlive, Ring, Weight};
 use crate::buffer::{AlignedBuf, BUFFER_ALIGNMENT};
 use crate::disk::{Disk, File, OpenMode, Space, WriteMode};
 use crate::error::{Error, Result};

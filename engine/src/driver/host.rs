@@ -25,8 +25,8 @@ use std::hint;
 use std::task::{Context, Poll};
 
 use super::executor::{ShardRuntime, thread_clocks};
-use super::ring::{Completion, Ring};
 use super::spin::{SpinPolicy, Waited};
+use super::uring::{Completion, Ring};
 use super::yielding::YieldPolicy;
 use crate::io_backend::IoBackend;
 use crate::model::Instant;

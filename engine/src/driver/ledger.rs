@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 use ahash::AHashMap;
 
-use super::ring::Completion;
+use super::uring::Completion;
 
 /// For each buffer of a group, whether the kernel has handed it over.
 pub(super) type Held = Rc<[Cell<bool>]>;

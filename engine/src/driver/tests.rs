@@ -269,7 +269,7 @@ fn operations_beyond_queue_capacity_all_complete() {
             runtime.spawn(Class::Foreground, async move {
                 let nop = io_uring::opcode::Nop::new().build();
                 // SAFETY: the entry points to no memory.
-                let (result, ()) = unsafe { ring.operation(nop, ring::Weight::Plain, ()) }.await;
+                let (result, ()) = unsafe { ring.operation(nop, uring::Weight::Plain, ()) }.await;
                 assert_eq!(result, 0);
                 done.set(done.get() + 1);
             });

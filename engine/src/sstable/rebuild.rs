@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use super::block::{Block, HEADER};
-use super::filter::BlockedBloom;
+use super::bloom_filter::BlockedBloom;
 use super::format::{BLOCK_UNIT, BlockHandle, BlockHeader, Footer, TableIdentity, corrupt};
 use super::index::{IndexBuilder, TokenIndex};
 use super::table::read_span;

@@ -7,7 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use super::filter::BlockedBloom;
+use super::bloom_filter::BlockedBloom;
 use super::index::TokenIndex;
 use super::pages::Pages;
 

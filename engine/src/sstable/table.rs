@@ -17,8 +17,8 @@ use futures_util::stream::FuturesOrdered;
 
 use super::bad_sectors;
 use super::block::Block;
+use super::bloom_filter::BlockedBloom;
 use super::file_cache::TableFile;
-use super::filter::BlockedBloom;
 use super::format::{
     BlockHandle, Footer, Invalid, SECTOR, TableId, TableIdentity, TableMeta, corrupt,
     decode_partitions,

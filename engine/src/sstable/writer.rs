@@ -8,8 +8,8 @@
 use std::mem;
 
 use super::block::{self, BlockBuilder};
+use super::bloom_filter::BlockedBloom;
 use super::codec::Packer;
-use super::filter::BlockedBloom;
 use super::format::{
     BLOCK_UNIT, BLOCKS_MAX, BlockHeader, Codec, DATA_LEN_MAX, FORMAT_VERSION, FORMAT_VERSION_PARTS,
     FORMAT_VERSION_PLAIN, Footer, LongHead, LongPart, MAGIC, PartitionRun, RAW_LEN_MAX, SECTOR,

@@ -9,7 +9,7 @@ use crate::disk::Disk;
 use crate::model::{Dot, OriginId, PartitionId, Timestamp, Token};
 use crate::replicas::set_of;
 use crate::sim::{SimDisk, SimDiskOptions, SimExecutor};
-use crate::sstable::filter::BlockedBloom;
+use crate::sstable::BlockedBloom;
 use crate::sstable::index::{IndexBuilder, TokenIndex};
 use crate::tables::store::Tables;
 use crate::tables::{Owner, Replica, TableSetEdit};

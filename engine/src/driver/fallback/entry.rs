@@ -8,7 +8,7 @@ use std::ptr;
 
 use io_uring::squeue;
 
-use crate::driver::ring::Completion;
+use crate::driver::uring::Completion;
 
 /// `IORING_ACCEPT_MULTISHOT` and `IORING_RECV_MULTISHOT`, in [`Entry::options`].
 pub(super) const ACCEPT_MULTISHOT: u16 = 1 << 0;

@@ -16,8 +16,8 @@ use super::entry::{
     ACCEPT_MULTISHOT, BUFFER_SHIFT, Entry, HAS_BUFFER, HAS_MORE, RECEIVE_MULTISHOT, completion,
     pointer, result_of,
 };
-use crate::driver::ring::Completion;
 use crate::driver::signal::Signal;
+use crate::driver::uring::Completion;
 
 /// Most sockets that are served in one loop iteration. epoll reports the others first in the next one.
 const EVENTS_MAX: usize = 256;

@@ -19,8 +19,8 @@ use io_uring::opcode;
 
 use super::entry::{Entry, SYNC_DATA_ONLY, completion, pointer, result_of};
 use crate::driver::affinity::Affinity;
-use crate::driver::ring::Completion;
 use crate::driver::signal::Signal;
+use crate::driver::uring::Completion;
 
 /// Most threads of a shard for reads, and for all other operations.
 const THREADS_MAX: [usize; 2] = [16, 8];

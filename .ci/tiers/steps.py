@@ -137,8 +137,9 @@ STEPS = (
     Step(
         "growth",
         Lane.MAIN,
-        'need ip:iproute2; has_user_namespaces || true; python3 -B bench/growth --check --bin "$built" --dir "$built"',
-        ("bench/growth/*.py", "bench/launcher.py"),
+        'need ip:iproute2; has_user_namespaces || true; '
+        'python3 -B bench/scripts/growth --check --bin "$built" --dir "$built"',
+        ("bench/scripts/growth/*.py", "bench/scripts/launcher.py"),
     ),
     Step(
         "extended-simulation",

@@ -83,7 +83,7 @@ pub struct Transfer {
     pub limit: &'static str,
 }
 
-/// Rates of `bench/growth trial`, in bytes of keys and values per second, for one replica of 1 KiB records.
+/// Rates of `bench/scripts/growth trial`, in bytes of keys and values per second, for one replica of 1 KiB records.
 /// A joining node receives this much for each of its cores, in an `lww` namespace.
 const JOIN_BYTES_PER_CORE_SECOND: f64 = 150e6;
 /// It writes this many bytes per byte, because the records go straight to tables.

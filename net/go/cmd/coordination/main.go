@@ -1,4 +1,4 @@
-// Command coordination is the load of bench/coordination.py. It runs one workload on the linearizable namespace
+// Command coordination is the load of bench/scripts/coordination.py. It runs one workload on the linearizable namespace
 // "busy", and prints one number.
 package main
 

@@ -66,7 +66,7 @@ def from_disk(run: Runner) -> Iterator[str]:
 
 
 def sustained_writes(run: Runner) -> Iterator[str]:
-    run.commands.append("bench/figures.py page --only sustained")
+    run.commands.append("bench/scripts/figures.py page --only sustained")
     arguments = argparse.Namespace(bin=run.programs, dir=run.data, data_mb=run.size(FULL_DATA_MB))
     program, plain = run.programs / "annulus", OVERWRITES["1k"]
 

@@ -1,4 +1,4 @@
-"""Measures how the cost of each operation grows with the size of a cluster. See bench/growth/README.md."""
+"""Measures how the cost of each operation grows with the size of a cluster. See bench/scripts/growth/README.md."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from nodes import Lab
 
 
 def parse_arguments() -> argparse.Namespace:
-    target = Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).resolve().parents[2] / "target"))
-    parser = argparse.ArgumentParser(prog="python3 bench/growth", description=__doc__)
+    target = Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).resolve().parents[3] / "target"))
+    parser = argparse.ArgumentParser(prog="python3 bench/scripts/growth", description=__doc__)
     modes = [*comparison.DIMENSIONS, "trial"]
     parser.add_argument("modes", nargs="*", metavar="MODE", help=f"{', '.join(modes)} (default: all but trial)")
     parser.add_argument("--check", action="store_true", help="run small sizes, and fail if a count exceeds its limit")

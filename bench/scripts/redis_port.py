@@ -155,7 +155,7 @@ def cpu(started: Servers, arguments: argparse.Namespace) -> None:
 
 def main() -> None:
     sections = {"counter": counter, "cpu": cpu}
-    target = Path(__file__).resolve().parent.parent / "target"
+    target = Path(__file__).resolve().parents[2] / "target"
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("sections", nargs="+", choices=sections)
     parser.add_argument("--program", type=Path, default=target / "release" / "annulus", help="the server to measure")

@@ -191,7 +191,7 @@ def report(benchmark: Benchmark, limits: Json, results: dict[str, Rounds]) -> st
 
 
 def parse_arguments() -> argparse.Namespace:
-    release = Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).resolve().parents[1] / "target")) / "release"
+    release = Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).resolve().parents[2] / "target")) / "release"
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--baseline", type=Path, required=True, help="an older build of annulus")
     parser.add_argument("--annulus", type=Path, default=release / "annulus", help="default: %(default)s")

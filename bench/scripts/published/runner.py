@@ -15,7 +15,7 @@ from typing import Any
 
 from launcher import ENVIRONMENT, BenchmarkError, output_of, report_of, running
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 ROCKSDB = os.path.abspath(os.environ.get("ANNULUS_RIVALS", ROOT / "bench/rivals/target/release/annulus-rivals"))
 # The servers' names on the page, by program.
 NAMES = {
@@ -98,16 +98,16 @@ class Runner:
         return comparison
 
     def script(self, line: str, *local: object, codes: Sequence[int] = (0,)) -> str:
-        """The output of a script in bench/, which exits with one of the codes."""
-        self.commands.append(f"bench/{line}")
+        """The output of a script in bench/scripts/, which exits with one of the codes."""
+        self.commands.append(f"bench/scripts/{line}")
         name, *words = line.split()
-        command = [sys.executable, ROOT / "bench" / name, *words, *local]
+        command = [sys.executable, ROOT / "bench/scripts" / name, *words, *local]
         environment = {**ENVIRONMENT, "ANNULUS_RIVALS": ROCKSDB}
         with running(command, environment, stdout=subprocess.PIPE, cwd=self.data) as process:
             output = process.communicate()[0].decode()
         print(output, end="", file=sys.stderr)
         if process.returncode not in codes:
-            raise BenchmarkError(f"`bench/{line}` exited with code {process.returncode}")
+            raise BenchmarkError(f"`bench/scripts/{line}` exited with code {process.returncode}")
         return output
 
     def figures(self, section: str, keys: int) -> str:

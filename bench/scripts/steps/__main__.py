@@ -1,4 +1,4 @@
-"""Finds the longest steps of a shard during background work. See bench/steps/README.md."""
+"""Finds the longest steps of a shard during background work. See bench/scripts/steps/README.md."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from steps.cluster import Cluster
 
 
 def parse_arguments() -> argparse.Namespace:
-    target = Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).resolve().parents[2] / "target"))
-    parser = argparse.ArgumentParser(prog="python3 bench/steps", description=__doc__)
+    target = Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).resolve().parents[3] / "target"))
+    parser = argparse.ArgumentParser(prog="python3 bench/scripts/steps", description=__doc__)
     parser.add_argument("--bin", type=Path, default=target / "release", help="directory of annulus and annulus-bench")
     parser.add_argument("--dir", type=Path, help="directory for the data, on a disk (default: TMPDIR)")
     parser.add_argument("--base-port", type=int, help="first of 12 consecutive ports (default: free ones)")

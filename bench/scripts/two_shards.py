@@ -54,7 +54,7 @@ def compare(title: str, on_core: Callable[[int], float], cores: Sequence[int], r
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    default = Path(__file__).resolve().parent.parent / "target/release/annulus-bench"
+    default = Path(__file__).resolve().parents[2] / "target/release/annulus-bench"
     parser.add_argument("--bench", type=Path, default=default, help="path of annulus-bench")
     parser.add_argument("--dir", type=Path, default="/dev/shm", help="directory for the data (default: %(default)s)")
     parser.add_argument("--keys", type=int, default=1_000_000, help="keys per shard, with 100-byte values")

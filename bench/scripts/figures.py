@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measures the figures in docs/benchmarking/figures.md, running Annulus and a rival alternately.
 
-    bench/figures.py page     regenerates the whole page; see `page --help`
-    bench/figures.py [--runs 5] [--seconds 3] [--dir DIR] [--baseline PROGRAM] SECTION...
+    bench/scripts/figures.py page     regenerates the whole page; see `page --help`
+    bench/scripts/figures.py [--runs 5] [--seconds 3] [--dir DIR] [--baseline PROGRAM] SECTION...
 
 Sections:
     get periodic sync rtt     one shard against a Redis server (Debian: redis-server)
@@ -45,10 +45,10 @@ import time
 from launcher import DevCluster, Node, Redis, Server, run_main, stolen_seconds, wait_until
 from published import page
 
-HERE = pathlib.Path(__file__).resolve().parent
-BIN = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", HERE.parent / "target")) / "release"
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+BIN = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release"
 ANNULUS, BENCH = str(BIN / "annulus"), str(BIN / "annulus-bench")
-RIVALS = os.environ.get("ANNULUS_RIVALS", str(HERE / "rivals/target/release/annulus-rivals"))
+RIVALS = os.environ.get("ANNULUS_RIVALS", str(ROOT / "bench/rivals/target/release/annulus-rivals"))
 KEYS = 1_000_000
 
 

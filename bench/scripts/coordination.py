@@ -93,7 +93,7 @@ def main() -> int:
     options = parser.parse_args()
     has_missed = False
     with tempfile.TemporaryDirectory(dir=".", prefix="coordination-bench-") as directory:
-        program, module = Path(directory, "load").resolve(), Path(__file__).parent.parent / "net/go"
+        program, module = Path(directory, "load").resolve(), Path(__file__).resolve().parents[2] / "net/go"
         output_of(os.environ.get("GO", "go"), "build", "-C", module, "-o", program, "./cmd/coordination")
         with ExitStack() as stack:
             nodes: list[Node] = []

@@ -1,7 +1,7 @@
 """Measures all figures with one build on this machine, and rewrites docs/benchmarking/figures.md and its images.
 
 Run it as root on an idle machine. It first lists the programs that are missing, and changes the manual only when
-every section has succeeded. The page's text is in bench/published.
+every section has succeeded. The page's text is in bench/scripts/published.
 """
 
 from __future__ import annotations
@@ -61,7 +61,8 @@ SECTIONS = (
 INTRODUCTION = """\
 # Figures
 
-This page compares Annulus with other systems. [`bench/figures.py page`](../../bench/README.md#regenerate-the-figures)
+This page compares Annulus with other systems.
+[`bench/scripts/figures.py page`](../../bench/README.md#regenerate-the-figures)
 generates it from [one build on one machine](#machine-and-method). The figures do not cover a real network, so
 [measure your own hardware](annulus-bench.md) before you rely on them.
 
@@ -79,14 +80,14 @@ Unless a section states otherwise:
 Single rounds often differ by a third. Treat differences below 20% as uncertain, and compare figures only within one
 table.
 
-The [growth benchmark](../../bench/growth/README.md#results-with-10-gb-and-30-gb) gives the rates of backups, restores
-and joins, and the scaling with shards."""
+The [growth benchmark](../../bench/scripts/growth/README.md#results-with-10-gb-and-30-gb) gives the rates of
+backups, restores and joins, and the scaling with shards."""
 
 
 def parse_arguments(words: Sequence[str], programs: Path) -> argparse.Namespace:
     names = [it.name for it in SECTIONS]
     parser = argparse.ArgumentParser(
-        prog="bench/figures.py page", description=__doc__, epilog=f"Sections: {', '.join(names)}."
+        prog="bench/scripts/figures.py page", description=__doc__, epilog=f"Sections: {', '.join(names)}."
     )
     add = parser.add_argument
     add("--bin", type=Path, default=programs, help="directory of annulus and annulus-bench (default: %(default)s)")

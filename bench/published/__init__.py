@@ -1,1 +1,0 @@
-"""Generates docs/benchmarking/figures.md. `bench/figures.py page` runs it."""

@@ -1,0 +1,1 @@
+"""Generates docs/benchmarking/figures.md. `bench/scripts/figures.py page` runs it."""

@@ -1,12 +1,14 @@
-//! What the promises of all members allow: the watermark of a change feed, and the first timestamp of a new data directory.
+//! Computes the watermark of a change feed, and the first timestamp of a new data directory, from the members' promises.
+//! A *promise* is a timestamp at or below which a member will assign no further write.
 //!
-//! A reader of a change feed never looks below its cursor again, so no write may ever be stamped at or below a watermark.
-//! A node keeps that promise across restarts through its clock ceiling. A new data directory has no ceiling: it may replace
-//! a lost one, or belong to a node that some members do not know yet.
+//! A reader of a change feed never reads below its cursor again, so no new write may get a timestamp at or below a
+//! watermark. A node keeps its promise across restarts through the clock ceiling in its data directory. A new data
+//! directory has no ceiling, although it may replace a lost one, or belong to a node that some members do not know yet.
+//! Such a node must therefore learn from the other members which timestamps it may use.
 //!
-//! Invariant: a watermark is at most the own promise of the replica that gives it. After a member has replied to this boot
-//! epoch, its watermarks wait for this boot epoch's promises. So the clocks in the replies of all members are an upper bound
-//! of every watermark that does not depend on those promises.
+//! Invariant: a replica's watermark never exceeds its own promise. Once a member has replied to this boot epoch, that
+//! member's watermarks also wait for the promises of this boot epoch. The greatest clock in the replies of all members is
+//! therefore an upper bound of every earlier watermark.
 
 use annulus_engine::model::{PartitionId, Timestamp};
 

@@ -1,8 +1,9 @@
 //! Checks before a topology change whether the disks have enough space for it.
 //!
-//! Invariant: an estimate from the disk usage that nodes report: each copy of a partition is taken to have
-//! the mean size. Nodes without a report are not counted, and a node that would have no more copies or less
-//! data than before never blocks a change. Pure.
+//! The estimate uses the disk usage that nodes report, and assumes that all replicas of partitions have the same size.
+//! It ignores the nodes without a report.
+//!
+//! Invariant: a node never blocks a change that gives it no additional replicas, or that reduces its data.
 
 use std::collections::BTreeMap;
 

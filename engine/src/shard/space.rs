@@ -25,7 +25,7 @@ pub enum SpaceLevel {
     Reserve,
 }
 
-/// A higher ratio of upper tables never takes the last part in this many of a disk.
+/// `spare` leaves at least the size of the disk divided by this number free.
 const UNSPARED_DIVISOR: u64 = 5;
 
 /// Free-space thresholds, in bytes, each at most the one before.
@@ -182,10 +182,11 @@ impl SpaceWatch {
         free.saturating_sub(kept)
     }
 
-    /// Bytes that this shard may spend on saving writes, if each shard needs `working_bytes` for a flush and a step.
+    /// Bytes that this shard may use to postpone compaction, which saves disk writes. Each shard needs `working_bytes` for
+    /// a flush and a compaction step.
     ///
-    /// All shards together get half of what is still free above the limit. What they have taken is no longer free, so
-    /// they take at most a third of the space, and have returned it when the disk reaches the limit.
+    /// All shards together may use half of the free space above the limit. Their use reduces that free space, so it settles
+    /// at a third of the space at most, and falls to zero as the disk reaches the limit.
     pub(crate) fn spare(&self, working_bytes: u64) -> u64 {
         if self.level() != SpaceLevel::Normal || self.is_misreported.get() {
             return 0;

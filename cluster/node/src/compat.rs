@@ -1,4 +1,4 @@
-//! Released names and types that the node no longer uses itself, and the causes of errors that exist only as text.
+//! Released names and types that the node no longer uses itself.
 //!
 //! Each released type is converted to or from its internal counterpart here, where it enters or leaves the node.
 

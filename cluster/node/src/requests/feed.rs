@@ -704,6 +704,7 @@ fn sweep<D: Disk, R: Runtime>(replication: &mut Replication, cx: &Context<D, R>)
 }
 
 /// The result of a task of a feed.
+#[expect(clippy::large_enum_variant, reason = "it travels in a box")]
 pub(crate) enum FeedResult {
     /// A step of a request has ended.
     Step(Poll, PollStep),

@@ -66,6 +66,7 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
         "annulus_node::replication::requests::linearizable",
     ),
     ("annulus_backup::archive", "annulus_backup::heads"),
+    ("annulus_engine::driver::ring", "annulus_engine::driver::uring"),
     ("annulus_backup::source", "annulus_backup::table"),
     ("annulus_server::node::replacement", "annulus_node::lifecycle::replacement"),
     ("annulus_server::start::drives::loss", "annulus_node::lifecycle::replacement"),

@@ -8,6 +8,7 @@ use annulus_tests::cluster::{
     Aim, ClusterOptions, Damage, LWW, REGISTERS, SIBLINGS, SimCluster, StoredRecord,
 };
 use annulus_tests::history::{Answer, History};
+use annulus_tests::network::NetworkConditions;
 use annulus_tests::scenarios::run_feature_seeds;
 
 use crate::regressions::{KEYS, SECOND, check, events, options, put, start, wait, write};
@@ -147,6 +148,32 @@ fn guarantees_hold_with_damage_on_several_nodes() {
     let damage: Vec<(usize, usize)> = stats.iter().map(|it| it.damage).collect();
     assert!(3 * damage.iter().filter(several).count() > damage.len(), "{damage:?}");
     assert!(damage.iter().filter(losses).count() > 1, "{damage:?}");
+}
+
+/// The message with the write arrives after the rebuild has found no copy, and before a catch-up has adopted its seen-set.
+#[test]
+fn delayed_write_does_not_reach_one_replica_after_a_rebuild_has_given_it_up() {
+    for namespace in [LWW, SIBLINGS] {
+        let options = ClusterOptions { has_cache: false, ..options(1, 3, namespace) };
+        let mut cluster = start(&options);
+        let unordered = NetworkConditions { ordered: false, ..NetworkConditions::fair() };
+        cluster.network().set_conditions(unordered);
+        cluster.network().set_far([0].into(), 100 * SECOND);
+        write(&mut cluster, 0, 0..1, PlannedCall { level: Level::Count(1), ..put(namespace) });
+        cluster.flush(0, 0);
+        cluster.drive(SECOND / 2);
+        assert_ne!(cluster.damage(0, Damage::Block, Aim::Key(namespace, 0)), []);
+        cluster.network().set_far([].into(), 0);
+        cluster.discover_damage(0);
+        wait(&mut cluster, "the rebuild ends", |it| {
+            it.numbers(0, 0).metrics.counters.ranges_refilled > 0
+        });
+        cluster.pause(0);
+        let now = cluster.now();
+        cluster.network().heal(now);
+        cluster.drive(2 * SECOND);
+        check(&mut cluster, options);
+    }
 }
 
 /// Node 2 has only the first write of each key. Nodes 0 and 1 have overwritten or deleted them.

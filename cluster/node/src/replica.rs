@@ -8,6 +8,7 @@ pub(crate) mod basis;
 pub(crate) mod completion;
 mod fence;
 pub(crate) mod hints;
+pub(crate) mod overtaken;
 pub(crate) mod sequences;
 pub(crate) mod succession;
 pub(crate) mod voting;
@@ -40,6 +41,7 @@ use crate::delivery::reply::failure_of;
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
 use crate::peers::links::Lane;
 use crate::replica::hints::{Hints, QuotaFull};
+use crate::replica::overtaken::OvertakenWrites;
 
 /// Partitions counted in one step, between requests.
 const COUNTED_AT_ONCE: usize = 64;
@@ -50,6 +52,7 @@ pub(crate) struct Replica {
     pub(crate) tracking: Tracking,
     /// Records kept here for other replicas.
     pub(crate) hints: Hints,
+    pub(crate) overtaken: OvertakenWrites,
     /// Memory for the reply to a batch of reads.
     pub(crate) reply: Vec<u8>,
 }
@@ -128,7 +131,9 @@ impl Replica {
         if mode == Mode::Linearizable || (is_state && !is_alone) {
             return Err(invalid(cx, from, (Status::BAD_REQUEST, Reason::Namespace)));
         }
-        if record.kind == Kind::Siblings && !self.may_merge_state(cx, from.node, record) {
+        if (record.kind == Kind::Siblings && !self.may_merge_state(cx, from.node, record))
+            || self.overtaken.contains(record, cx.map.partition_bits(), cx.now)
+        {
             return Err(refused(Status::UNAVAILABLE));
         }
         let hint = self.hints.admit_record(&cx.network.topology, &self.tracking, record);

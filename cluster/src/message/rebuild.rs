@@ -2,7 +2,7 @@
 //!
 //! | message | kind | fields |
 //! | --- | --- | --- |
-//! | `RebuildRead` | 56 | last token (8), fence (8), a `Sync` |
+//! | `RebuildRead` | 56 | last token (8), fence (8), timestamp of the holes (8), a `Sync` |
 //! | `RebuildPage` | 57 | amnesia (1), schema epoch (8), digest (8), holes (2), each: first and last token, timestamp (24), a `SyncPage` |
 
 use annulus_engine::model::internal::Hole;
@@ -21,6 +21,8 @@ pub struct RebuildRead {
     pub last: Token,
     /// The receiver refuses ballots up to this one in the range before it reads.
     pub fence: Timestamp,
+    /// The receiver refuses delayed writes up to this timestamp, if the seen-set of the `Sync` contains them.
+    pub newest: Timestamp,
 }
 
 /// What the sender of a `SyncPage` cannot vouch for.
@@ -51,9 +53,9 @@ impl RebuildPrefix {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         match self {
-            RebuildPrefix::Read(RebuildRead { last, fence }) => {
+            RebuildPrefix::Read(RebuildRead { last, fence, newest }) => {
                 out.put_u8(kind::REBUILD_READ);
-                [last.0, fence.0].into_iter().for_each(|it| out.put_u64(it));
+                [last.0, fence.0, newest.0].into_iter().for_each(|it| out.put_u64(it));
             }
             RebuildPrefix::Page(RebuildPage { has_amnesia, schema_epoch, digest, holes }) => {
                 assert!(holes.len() <= HOLES_MAX, "the sender has joined further holes");
@@ -84,7 +86,8 @@ impl RebuildPrefix {
 fn take(kind: u8, bytes: &[u8]) -> Result<(RebuildPrefix, &[u8]), Malformed> {
     let mut reader = Reader::new(bytes);
     let (prefix, expected) = if kind == kind::REBUILD_READ {
-        let read = RebuildRead { last: Token(reader.u64()?), fence: Timestamp(reader.u64()?) };
+        let (last, fence) = (Token(reader.u64()?), Timestamp(reader.u64()?));
+        let read = RebuildRead { last, fence, newest: Timestamp(reader.u64()?) };
         (RebuildPrefix::Read(read), kind::SYNC)
     } else {
         let (amnesia, schema_epoch, digest) = (reader.u8()?, reader.u64()?, reader.u64()?);
@@ -120,7 +123,7 @@ mod tests {
         fn rebuild_prefix_decodes_only_what_it_encodes(at in 0usize..80, byte: u8, len in 0usize..80) {
             let holes = vec![Hole { first: Token(1), last: Token(2), newest: Timestamp(3) }; 2];
             let page = RebuildPage { has_amnesia: true, schema_epoch: 4, digest: 5, holes };
-            let read = RebuildRead { last: Token(6), fence: Timestamp(7) };
+            let read = RebuildRead { last: Token(6), fence: Timestamp(7), newest: Timestamp(8) };
             for (prefix, inner) in [(RebuildPrefix::Page(page), kind::SYNC_PAGE), (RebuildPrefix::Read(read), kind::SYNC)] {
                 let mut bytes = [prefix.encode(), vec![inner]].concat();
                 prop_assert_eq!(RebuildPrefix::decode(&bytes), Some(Ok((prefix, &[inner][..]))));

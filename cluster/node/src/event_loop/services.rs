@@ -51,6 +51,7 @@ use crate::metrics::ShardSnapshot;
 use crate::peers::PeerEvent;
 use crate::peers::links::Links;
 use crate::replica::hints::Hints;
+use crate::replica::overtaken::OvertakenWrites;
 use crate::replica::sequences::SequenceStart;
 use crate::replica::{Replica, succession};
 use crate::requests::admission::early::EarlyRequests;
@@ -98,6 +99,7 @@ impl Replication {
             own_faults: OwnFaults::default(),
             heartbeats: None,
             replica: Replica {
+                overtaken: OvertakenWrites::default(),
                 tracking,
                 hints: Hints::new(options.room_bytes_max),
                 reply: Vec::new(),

@@ -242,7 +242,7 @@ impl Replication {
         };
         match (self.admit_peer(cx, sender, Incoming::One(&message)), prefix, &message) {
             (PeerVerdict::Serve, RebuildPrefix::Read(read), _) => {
-                rebuild::serve::serve(cx, from, read, &message)
+                rebuild::serve::serve(cx, &mut self.replica.overtaken, from, read, &message)
             }
             (PeerVerdict::Serve, RebuildPrefix::Page(page), &PeerMessage::SyncPage { id, .. }) => {
                 self.rebuild.take_page(

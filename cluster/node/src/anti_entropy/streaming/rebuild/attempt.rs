@@ -332,21 +332,26 @@ impl Attempt {
 
     /// Requests the page at the present position from every source.
     fn request_pages<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) -> Option<Outcome> {
-        let prefix = self.prefix(cx);
+        let (prefix, sought) = self.request(cx);
         for Reading { session, page, .. } in &mut self.readings {
             *session = Session::new(self.partition, self.position.0, session.helper, cx.now);
             (session.place, *page) = (self.position.clone(), None);
-            session.request_prefixed(cx, &prefix, &SeenSet::new(), PAGE_BYTES);
+            session.request_prefixed(cx, &prefix, &sought, PAGE_BYTES);
         }
         self.advance(cx)
     }
 
-    fn prefix<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> Vec<u8> {
-        match cx.schema.has(Feature::Losses) {
-            true => RebuildPrefix::Read(RebuildRead { last: self.range.last, fence: self.fence })
-                .encode(),
-            false => Vec::new(),
+    /// The prefix and the seen-set of a request. Only the long path can give up a write, so only it sends a seen-set.
+    fn request<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> (Vec<u8>, Rc<SeenSet>) {
+        if !cx.schema.has(Feature::Losses) {
+            return Default::default();
         }
+        let read = RebuildRead { last: self.range.last, fence: self.fence, newest: self.newest };
+        let sought = match self.stage {
+            Stage::Short(_) => Rc::default(),
+            _ => Rc::clone(&self.evidence.borrow().needed),
+        };
+        (RebuildPrefix::Read(read).encode(), sought)
     }
 
     pub(super) fn awaits(&self, PeerRequest { from, id }: PeerRequest) -> bool {
@@ -362,13 +367,8 @@ impl Attempt {
             let node = self.readings[at].session.helper.node;
             match self.readings[at].session.late(cx.now) {
                 Some(LatePageAction::Resend) => {
-                    let prefix = self.prefix(cx);
-                    self.readings[at].session.request_prefixed(
-                        cx,
-                        &prefix,
-                        &SeenSet::new(),
-                        PAGE_BYTES,
-                    );
+                    let (prefix, sought) = self.request(cx);
+                    self.readings[at].session.request_prefixed(cx, &prefix, &sought, PAGE_BYTES);
                 }
                 Some(LatePageAction::GiveUp) => {
                     self.terms.failed.insert(node);

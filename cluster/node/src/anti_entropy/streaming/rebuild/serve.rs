@@ -1,7 +1,7 @@
 //! Serves the rebuild of another member: one page of all readable records, and what this shard cannot vouch for.
 //!
 //! Invariant: the page's seen-set is from before its scan, and its holes include all that existed during the scan. The
-//! shard has refused the ballots up to the fence before it took that seen-set.
+//! shard has refused the ballots up to the fence, and the writes that the rebuild seeks, before it took that seen-set.
 
 use std::rc::Rc;
 
@@ -11,6 +11,7 @@ use annulus_cluster::message::{PeerMessage, RecordPage, sync_failed};
 use annulus_engine::disk::Disk;
 use annulus_engine::internal::Holes;
 use annulus_engine::model::internal::Hole;
+use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{NamespaceId, Timestamp, TokenRange};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::ScanRequest;
@@ -21,20 +22,23 @@ use crate::anti_entropy::streaming::catch_up::{PAGE_BYTES_RANGE, SCANNED_PAGES_M
 use crate::anti_entropy::streaming::session::page_message;
 use crate::context::done::ServiceResult;
 use crate::context::{Context, TASKS_MAX, TaskOwner};
+use crate::replica::overtaken::OvertakenWrites;
 use crate::replica::{outgoing, with_header};
 
 pub(crate) fn serve<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
+    overtaken: &mut OvertakenWrites,
     from: PeerShard,
-    RebuildRead { last, fence }: RebuildRead,
+    RebuildRead { last, fence, newest }: RebuildRead,
     message: &PeerMessage<'_>,
 ) {
-    let PeerMessage::Sync { id, partition, from: first, after, bytes_max, .. } = *message else {
+    let PeerMessage::Sync { id, partition, seen, from: first, after, bytes_max, .. } = *message
+    else {
         unreachable!("the prefix was decoded with its kind");
     };
     let whole = cx.has_partition(partition).then(|| partition.range(cx.map.partition_bits()));
-    let Some(whole) = whole.filter(|it| it.contains(first) && it.contains(last) && first <= last)
-    else {
+    let whole = whole.filter(|it| it.contains(first) && it.contains(last) && first <= last);
+    let (Some(whole), Ok(sought)) = (whole, SeenSet::decode(seen)) else {
         return cx.count_peer_refusal(from);
     };
     // A failed drive may return with its data.
@@ -47,6 +51,9 @@ pub(crate) fn serve<D: Disk, R: Runtime>(
     }
     let range = TokenRange { first, last };
     cx.late.fence(range, fence);
+    if !sought.is_empty() {
+        overtaken.add(partition, &sought, newest, cx.now);
+    }
     let bytes_max = bytes_max.clamp(*PAGE_BYTES_RANGE.start(), *PAGE_BYTES_RANGE.end()) as usize;
     let after = after.map(|(namespace, key)| (namespace, key.to_vec()));
     let (shard, services) = (cx.store.clone(), Rc::clone(&cx.services));

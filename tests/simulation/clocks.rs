@@ -90,6 +90,35 @@ fn compaction_keeps_live_values_while_the_clocks_of_a_node_are_ahead() {
     }
 }
 
+/// With the third node down, nothing shows whether the paused node or the other one has the right time.
+#[test]
+fn paused_node_starts_no_ttl_in_the_past_while_another_node_is_down() {
+    use crate::regressions::{KEYS, SECOND, events, options, put, read_keys, start, wait};
+    let written_and_read = |namespace, pause, disabled_safety_rule| {
+        let mut cluster =
+            start(&ClusterOptions { disabled_safety_rule, ..options(1, 3, namespace) });
+        cluster.crash(1);
+        cluster.pause(2);
+        cluster.drive(pause);
+        cluster.resume_with_clocks(2);
+        cluster.drive(5 * SECOND);
+        let puts = (0..KEYS).map(|key| PlannedCall { key, ttl_ms: 12_000, ..put(namespace) });
+        cluster.begin_calls(2, puts.collect());
+        wait(&mut cluster, "the writes end", SimCluster::are_clients_idle);
+        let written =
+            events(&cluster, namespace).iter().filter(|it| it.receipt().is_some()).count();
+        let readings = read_keys(&mut cluster, 0, put(namespace));
+        (written, readings.iter().filter(|it| !it.values.is_empty()).count())
+    };
+    let all = KEYS as usize;
+    for namespace in [LWW, SIBLINGS] {
+        assert_eq!(written_and_read(namespace, 15 * SECOND, None), (all, all));
+        assert_eq!(written_and_read(namespace, 70 * SECOND, None), (0, 0));
+        let unchecked = Some(SafetyRule::CompareClocks);
+        assert_eq!(written_and_read(namespace, 15 * SECOND, unchecked), (all, 0));
+    }
+}
+
 /// Three nodes, and clients that call keys of both modes; all nodes reply from the start.
 fn cluster(seed: u64, change: impl FnOnce(&mut ClusterOptions)) -> SimCluster {
     let target = |namespace| Target { namespace, keys: 4, weights: [4, 8, 2, 0, 0], ttl_one_in: 0 };

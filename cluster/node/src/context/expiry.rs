@@ -4,11 +4,13 @@
 //! missing record is reported without a ballot. `annulus_cluster::linearizable::expiry` explains those rules.
 
 use annulus_cluster::anti_entropy::Tracking;
-use annulus_cluster::internal::ClockRange;
+use annulus_cluster::internal::{ClockRange, START_LEAD_US_MAX};
 use annulus_cluster::linearizable::expiry::ExpiryView;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{NodeClock, WallMicros};
+use annulus_engine::model::{NamespaceId, NodeClock, WallMicros};
 use annulus_engine::runtime::Runtime;
+use annulus_net::wire::response::Failure;
+use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::lifecycle::SafetyRule;
@@ -53,6 +55,30 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 Some(0..) => ClockRange { latest: ClockRange::UNBOUNDED, ..own },
             },
         }
+    }
+
+    /// How far the clock of another node is ahead, in microseconds, while no third clock settles the dispute. This node
+    /// may have been paused together with its clocks.
+    #[inline]
+    pub(crate) fn clock_lag_us(&self) -> Option<u64> {
+        let lag_us = u64::try_from(self.dissent_us()?).ok();
+        lag_us.filter(|_| self.services.obeys(SafetyRule::CompareClocks))
+    }
+
+    /// The time at which a TTL starts, in milliseconds. Of two disputed clocks, it is the later one. The proposer of a
+    /// linearizable key corrects the start itself.
+    #[inline]
+    pub(crate) fn ttl_start_ms(&self, namespace: NamespaceId) -> Result<u64, Failure<'static>> {
+        let Some(lag_us) = self.clock_lag_us() else { return Ok(self.wall.as_millis()) };
+        if self.namespace(namespace)?.mode == Mode::Linearizable {
+            return Ok(self.wall.as_millis());
+        }
+        if lag_us > START_LEAD_US_MAX {
+            let what = "cannot start a TTL: another node's clock is over a minute ahead of this node's, and no \
+                 third node has settled which is right; fix the wrong clock, or start the nodes that are down";
+            return Err(Failure::new(Status::CLOCK_SKEW, what).detail(lag_us));
+        }
+        Ok(WallMicros(self.wall.0 + lag_us).as_millis())
     }
 
     #[inline]

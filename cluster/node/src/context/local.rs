@@ -179,7 +179,11 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             let what = "the TTL exceeds the maximum of about 1,100 years; write a value that never expires instead";
             return Err(Failure::new(Status::BAD_REQUEST, what).detail(longest));
         }
-        Ok(if millis == 0 { 0 } else { now + millis })
+        match ttl {
+            Ttl::At(moment) => Ok(moment),
+            _ if millis == 0 => Ok(0),
+            _ => Ok(self.ttl_start_ms(namespace)? + millis),
+        }
     }
 
     pub(crate) fn get(

@@ -20,7 +20,7 @@ const CLOCKS_WAIT_NANOS: u64 = 100_000_000;
 /// The same after a round was postponed, so that a distant replica can settle the dispute.
 const CLOCKS_WAIT_NANOS_MAX: u64 = 400_000_000;
 /// Another clock lengthens a TTL by at most this much, in microseconds. Beyond it, the TTL does not start.
-const START_LEAD_US_MAX: u64 = 60_000_000;
+pub const START_LEAD_US_MAX: u64 = 60_000_000;
 /// A proposer treats a value as live for at most this long after its own clock has reached the expiry time, in
 /// microseconds. It is far shorter than the period of the horizon, also in the model, whose times are much shorter.
 const GRACE_US: u64 = if cfg!(test) { 2_000 } else { 4 * CLOCK_OFFSET_MAX_US };

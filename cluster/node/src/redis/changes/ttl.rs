@@ -1,7 +1,8 @@
 //! Decides whether the write of a Redis command carries a TTL or an expiry time.
 //!
 //! Commands compute an expiry time from this node's clock. In a linearizable database of a cluster, the write carries
-//! the TTL instead, so that its proposer can start it by the clocks of a majority.
+//! the TTL instead, so that its proposer can start it by the clocks of a majority. So does every write while this
+//! node's clock may be behind.
 //!
 //! Invariant: an expiry time that a client has named, or that the key already had, is written unchanged.
 
@@ -25,7 +26,8 @@ pub(crate) fn carried_ms<D: Disk, R: Runtime>(
 ) -> u64 {
     let is_carried = started.ends_at(expiry_ms)
         && !cx.network.topology.is_alone()
-        && cx.schema.resolve(namespace).is_some_and(|it| it.mode == Mode::Linearizable);
+        && (cx.schema.resolve(namespace).is_some_and(|it| it.mode == Mode::Linearizable)
+            || cx.clock_lag_us().is_some());
     if is_carried { expiry_ms.saturating_sub(now_ms) } else { 0 }
 }
 

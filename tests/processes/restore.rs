@@ -279,6 +279,11 @@ fn interrupted_restore_completes_when_run_again() {
     drop(restore);
     // If the restore was too fast for the test, this is the state just before its end.
     default.put(MARKER, b"interrupted").unwrap();
+    // A write with an unknown outcome can appear after it was repeated.
+    let restored_carts = other.client().namespace("carts").unwrap();
+    for (key, value) in [(MARKER, "interrupted"), (b"cart", "bread"), (b"cart", "bread")] {
+        restored_carts.put(key, value.as_bytes()).unwrap();
+    }
 
     // Nothing is mixed with, or replaces, what a client has written since.
     let again = ["restore", text(&target), "--json"];
@@ -303,9 +308,9 @@ fn interrupted_restore_completes_when_run_again() {
         (keys(&other, "default"), keys(&other, "carts")),
         (keys(&node, "default"), keys(&node, "carts"))
     );
-    let carts = other.client().namespace("carts").unwrap();
-    let count =
-        |key: &str| carts.read(key.as_bytes(), &ReadOptions::default()).unwrap().values.len();
+    let count = |key: &str| {
+        restored_carts.read(key.as_bytes(), &ReadOptions::default()).unwrap().values.len()
+    };
     assert_eq!(count("cart"), 3);
     assert!((0..KEYS).step_by(50).all(|index| count(&format!("k{index}")) == 1));
     assert!(other.cli(&again).expect_code(1).stderr.contains("already contains keys"));

@@ -1,7 +1,7 @@
 //! The namespaces that a restore fills: checks them, marks them while the restore runs, and writes
 //! to them like a client.
 //!
-//! Invariant: a restore deletes and replaces no key. It fills a namespace only if that is empty, or
+//! Invariant: a restore deletes and replaces no value but its own. It fills a namespace only if that is empty, or
 //! if an interrupted restore has left it and all its keys are in the backup with the same values.
 
 use std::cell::{Cell, RefCell};
@@ -16,7 +16,7 @@ use annulus_net::client::{
     WriteOptions,
 };
 use annulus_net::wire::status::{Class, Status};
-use annulus_net::wire::{Condition, OperationFlags, Ttl, scan};
+use annulus_net::wire::{Condition, Level, OperationFlags, Ttl, scan};
 use annulus_node::commands::{AdminCommand, Command, ItemsCreation, NsChange, QuotaChange};
 use annulus_node::metadata::namespaces::{Mode, QuotaSettings, Settings};
 use serde_json::Value;
@@ -39,6 +39,8 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout of the first attempt to write `lww` keys. A conditional write waits for the disk of its coordinator, and
 /// the cluster avoids a stalled disk after this time.
 const FIRST_WRITE_TIMEOUT: Duration = Duration::from_secs(8);
+/// The timeout of a read of all replicas. A read of a quorum follows it.
+const READ_ALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A key of the backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,6 +49,16 @@ pub(super) struct Item {
     pub(super) flags: OperationFlags,
     /// Its values, with their expiry in milliseconds since 2024; several if they are siblings.
     pub(super) values: Vec<(Vec<u8>, u64)>,
+}
+
+/// How the values in the cluster differ from those of an [`Item`], apart from missing ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Excess {
+    None,
+    /// A sibling exists too often, because a write was repeated although it had been applied.
+    Duplicate,
+    /// A value is not in the backup.
+    Foreign,
 }
 
 /// Where the keys of a namespace go.
@@ -58,6 +70,7 @@ pub(super) struct Destination {
     pub(super) state: State,
     /// Whether this restore has sent any key.
     has_written: Cell<bool>,
+    has_warned_of_duplicates: Cell<bool>,
     /// The first keys with more siblings than a client may write. Replicas that were cut off can produce such keys.
     pub(super) overfull_keys: RefCell<BTreeSet<String>>,
     /// The first keys that clients have written before this restore reached them. They keep the clients' values.
@@ -218,6 +231,7 @@ pub(super) async fn open(
             mode: stored.settings.mode.unwrap_or(Mode::Lww),
             state: *state,
             has_written: Cell::new(false),
+            has_warned_of_duplicates: Cell::new(false),
             overfull_keys: RefCell::default(),
             client_keys: RefCell::default(),
         };
@@ -377,7 +391,10 @@ impl Destination {
         let reads = self.read(&items).await?;
         let counts = &mut *counts.borrow_mut();
         for (mut item, read) in items.into_iter().zip(&reads) {
-            if !item.remove_present(read) {
+            // A marked namespace is written again, which removes duplicates.
+            let allowed =
+                if self.state == State::Marked { Excess::Duplicate } else { Excess::None };
+            if item.remove_present(read) > allowed {
                 return Ok(false);
             }
             if let Some(count) = last_second(read).and_then(|second| counts.get_mut(&second)) {
@@ -399,6 +416,8 @@ impl Destination {
         }
         let backoff = self.patience.backoff(self.namespace.name());
         let (mut may_exist, mut is_retry) = (self.state == State::Marked, false);
+        // Whether a sibling may have been written unnoticed, and whether a read could have overlooked it.
+        let (mut is_uncertain, mut may_duplicate) = (false, false);
         loop {
             // Without a read, the operations contain all values, so a retry can take them from there.
             let count = items.len();
@@ -406,12 +425,21 @@ impl Destination {
             // A sibling replaces nothing, and needs no condition.
             let absent =
                 if self.mode == Mode::Siblings { Condition::Always } else { Condition::IfAbsent };
-            let mut conditions = vec![absent; count];
+            let mut options =
+                vec![WriteOptions { condition: absent, ..WriteOptions::default() }; count];
             if may_exist {
-                let reads = self.read(&items).await?;
-                for ((item, condition), read) in missing.iter_mut().zip(&mut conditions).zip(reads)
-                {
-                    self.reconcile(item, condition, read, is_retry)?;
+                let of_all = match is_uncertain {
+                    true => self.read_at(&items, Level::All, READ_ALL_TIMEOUT).await.ok(),
+                    false => None,
+                };
+                may_duplicate = is_uncertain && of_all.is_none();
+                let reads = match of_all {
+                    Some(reads) => reads,
+                    None => self.read(&items).await?,
+                };
+                let needs_rewrite = if self.mode == Mode::Lww { is_retry } else { is_uncertain };
+                for ((item, options), read) in missing.iter_mut().zip(&mut options).zip(reads) {
+                    self.reconcile(item, options, read, needs_rewrite)?;
                 }
             }
             let owners = missing
@@ -419,9 +447,9 @@ impl Destination {
                 .enumerate()
                 .flat_map(|(index, it)| it.values.iter().map(move |_| index));
             let owners: Vec<usize> = owners.collect();
-            let puts = missing.into_iter().zip(conditions);
+            let puts = missing.into_iter().zip(options);
             let operations: Vec<BatchOperation> =
-                puts.flat_map(|(item, condition)| item.into_puts(condition)).collect();
+                puts.flat_map(|(item, options)| item.into_puts(options)).collect();
             let is_brief = self.mode == Mode::Lww && !is_retry;
             let timeout = if is_brief { FIRST_WRITE_TIMEOUT } else { REQUEST_TIMEOUT };
             let results = self.namespace.batch(&operations, Some(timeout)).await;
@@ -439,11 +467,16 @@ impl Destination {
                     return Err(refusal(operation, error));
                 }
                 needs_read |= error.class() != Class::NotStarted;
+                is_uncertain |= self.mode == Mode::Siblings && error.class() == Class::MayBeApplied;
                 (failed[owner], cause) = (true, Some(error));
             }
             // The values of a key that is retried are refused again.
             for (_, operation) in surplus.into_iter().filter(|(owner, _)| !failed[*owner]) {
                 self.keep_surplus(operation)?;
+            }
+            let is_rewritten = |owner: &usize| !failed[*owner];
+            if may_duplicate && owners.iter().any(is_rewritten) {
+                self.warn_of_duplicates();
             }
             let Some(error) = cause else { return Ok(()) };
             backoff.wait(&error).await?;
@@ -456,30 +489,45 @@ impl Destination {
         }
     }
 
-    /// Reduces an item to what must be written, given what the namespace has.
+    /// Reduces an item to what must be written, given what the namespace has. After a failed attempt, what was read may be
+    /// on too few replicas, and `needs_rewrite`.
     fn reconcile(
         &self,
         item: &mut Item,
-        condition: &mut Condition,
+        options: &mut WriteOptions,
         mut read: Read,
-        is_retry: bool,
+        needs_rewrite: bool,
     ) -> Result<()> {
-        match (item.remove_present(&read), self.mode) {
-            (false, Mode::Lww) => {
+        let mut rest = item.clone();
+        let excess = rest.remove_present(&read);
+        match (excess, self.mode) {
+            (Excess::Foreign, Mode::Lww) => {
                 self.note(&self.client_keys, &item.key);
                 item.values.clear();
             }
-            (false, _) => return Err(self.interference_error()),
-            // The failed attempt may have reached too few replicas.
-            (true, Mode::Lww) if is_retry => {
+            (Excess::Foreign, _) => return Err(self.interference_error()),
+            // All values are written again, and replace those that were read.
+            (_, Mode::Siblings) if needs_rewrite || excess == Excess::Duplicate => {
+                options.context = read.context;
+            }
+            (_, Mode::Lww) if needs_rewrite => {
                 if let Some(found) = read.values.pop() {
-                    *condition = Condition::IfVersion(found.version);
-                    item.values.push((found.value, found.expiry_ms));
+                    options.condition = Condition::IfVersion(found.version);
                 }
             }
-            (true, _) => {}
+            _ => *item = rest,
         }
         Ok(())
+    }
+
+    fn warn_of_duplicates(&self) {
+        if !self.has_warned_of_duplicates.replace(true) {
+            self.patience.observer.notice(&format!(
+                "warning: keys of the namespace `{}` may have the same sibling twice: writes with an unknown \
+                 outcome were repeated while a replica could not be read. No value is missing",
+                self.namespace.name()
+            ));
+        }
     }
 
     fn keep_surplus(&self, operation: &BatchOperation) -> Result<()> {
@@ -519,9 +567,21 @@ impl Destination {
     }
 
     async fn read(&self, items: &[Item]) -> Result<Vec<Read>> {
+        let read = async || self.read_at(items, Level::Default, REQUEST_TIMEOUT).await;
+        self.patience.retry(self.namespace.name(), read).await
+    }
+
+    async fn read_at(
+        &self,
+        items: &[Item],
+        level: Level,
+        timeout: Duration,
+    ) -> std::result::Result<Vec<Read>, Error> {
+        // A fallback replica must not take the place of a replica.
+        let options = ReadOptions { level, primary: level, ..ReadOptions::default() };
         let get = |item: &Item| BatchOperation::Get {
             key: item.key.clone(),
-            options: ReadOptions { flags: item.flags, ..ReadOptions::default() },
+            options: ReadOptions { flags: item.flags, ..options },
         };
         let operations: Vec<BatchOperation> = items.iter().map(get).collect();
         let read = |answer| match answer {
@@ -531,12 +591,8 @@ impl Destination {
                     .to_owned(),
             }),
         };
-        self.patience
-            .retry(self.namespace.name(), async || {
-                let results = self.namespace.batch(&operations, Some(REQUEST_TIMEOUT)).await;
-                results.into_iter().map(|result| result.and_then(read)).collect()
-            })
-            .await
+        let results = self.namespace.batch(&operations, Some(timeout)).await;
+        results.into_iter().map(|result| result.and_then(read)).collect()
     }
 }
 
@@ -546,25 +602,25 @@ impl Item {
         self.values.iter().map(|(value, _)| self.key.len() + value.len()).sum()
     }
 
-    /// Removes the values that were read. Returns whether the item had all of them.
-    fn remove_present(&mut self, read: &Read) -> bool {
-        let mut had_all = true;
+    /// Removes the values that were read. Returns what else was read.
+    fn remove_present(&mut self, read: &Read) -> Excess {
+        let (mut removed, mut excess) = (Vec::new(), Excess::None);
         for found in &read.values {
-            match self.values.iter().position(|it| (&it.0, it.1) == (&found.value, found.expiry_ms))
-            {
-                Some(index) => drop(self.values.remove(index)),
-                None => had_all = false,
+            let is_found = |it: &(Vec<u8>, u64)| (&it.0, it.1) == (&found.value, found.expiry_ms);
+            match self.values.iter().position(is_found) {
+                Some(index) => removed.push(self.values.remove(index)),
+                None if removed.iter().any(is_found) => excess = excess.max(Excess::Duplicate),
+                None => excess = Excess::Foreign,
             }
         }
-        had_all
+        excess
     }
 
-    fn into_puts(self, condition: Condition) -> impl Iterator<Item = BatchOperation> {
-        let keys = std::iter::repeat_n(self.key, self.values.len());
-        keys.zip(self.values).map(move |(key, (value, expiry_ms))| {
+    fn into_puts(self, options: WriteOptions) -> impl Iterator<Item = BatchOperation> {
+        let keys = std::iter::repeat_n((self.key, options), self.values.len());
+        keys.zip(self.values).map(move |((key, options), (value, expiry_ms))| {
             let ttl = if expiry_ms == 0 { Ttl::Never } else { Ttl::At(expiry_ms) };
-            let options =
-                WriteOptions { ttl, condition, flags: self.flags, ..WriteOptions::default() };
+            let options = WriteOptions { ttl, flags: self.flags, ..options };
             BatchOperation::Put { key, value, options }
         })
     }
@@ -634,7 +690,7 @@ mod tests {
             item(1, OperationFlags::default(), &[(7, 0), (7, 0), (8, 90)]),
             item(1, OperationFlags::HASHED, &[(9, 5)]),
         ];
-        let puts = items.iter().flat_map(|item| item.clone().into_puts(Condition::Always));
+        let puts = items.iter().flat_map(|item| item.clone().into_puts(WriteOptions::default()));
         assert_eq!(Item::from_puts(&[0, 0, 0, 1], puts.collect()), items);
     }
 }

@@ -88,7 +88,8 @@ enum FileKind {
 
 fn kind_of(path: &Path) -> Option<FileKind> {
     let name = path.file_name()?.to_str()?;
-    if let Some(kind) = kind_of_name(name) {
+    // A node renames a damaged file instead of deleting it.
+    if let Some(kind) = kind_of_name(name.strip_suffix(".damaged").unwrap_or(name)) {
         return Some(kind);
     }
     let mut head = [0; 8];

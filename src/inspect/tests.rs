@@ -273,6 +273,9 @@ fn single_files_are_identified_by_name_or_magic_bytes() {
     let store = Store::new();
     let (whole, text) = inspect(&store.table(), Options::default());
     assert!(whole && text.contains("put token="), "{text}");
+    let set_aside = store.table().with_extension("sst.damaged");
+    fs::copy(store.table(), &set_aside).unwrap();
+    assert!(inspect(&set_aside, Options::default()).1.contains("put token="));
     let copy = store.path("copy-of-namespaces");
     fs::copy(store.path("NAMESPACES"), &copy).unwrap();
     assert!(inspect(&copy, Options::default()).1.contains("default"));

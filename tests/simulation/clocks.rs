@@ -119,6 +119,20 @@ fn paused_node_starts_no_ttl_in_the_past_while_another_node_is_down() {
     }
 }
 
+/// Probes show the host's clock, also while its node does not follow that clock.
+#[test]
+fn step_of_another_hosts_clock_refuses_no_ttl_while_the_third_node_is_down() {
+    use crate::regressions::{SECOND, options, put, start, write};
+    let mut cluster = start(&options(1, 3, LWW));
+    cluster.crash(1);
+    cluster.drive(10 * SECOND);
+    cluster.set_clock(2, HOUR);
+    for _ in 0..40 {
+        write(&mut cluster, 0, 0..1, PlannedCall { ttl_ms: 12_000, ..put(LWW) });
+        cluster.drive(SECOND / 10);
+    }
+}
+
 /// Three nodes, and clients that call keys of both modes; all nodes reply from the start.
 fn cluster(seed: u64, change: impl FnOnce(&mut ClusterOptions)) -> SimCluster {
     let target = |namespace| Target { namespace, keys: 4, weights: [4, 8, 2, 0, 0], ttl_one_in: 0 };

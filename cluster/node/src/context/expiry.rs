@@ -58,9 +58,13 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     }
 
     /// How far the clock of another node is ahead, in microseconds, while no third clock settles the dispute. This node
-    /// may have been paused together with its clocks.
+    /// may have been paused together with its clocks. A probe also shows a host's clock that its own node distrusts, so
+    /// that node's timestamps must be ahead too.
     #[inline]
     pub(crate) fn clock_lag_us(&self) -> Option<u64> {
+        if self.now >= self.stamps_ahead_until {
+            return None;
+        }
         let lag_us = u64::try_from(self.dissent_us()?).ok();
         lag_us.filter(|_| self.services.obeys(SafetyRule::CompareClocks))
     }

@@ -7,6 +7,7 @@
 
 use annulus_cluster::NodeId;
 use annulus_cluster::clock::ClockMonitor;
+use annulus_cluster::internal::ANNOUNCE_NANOS_MAX;
 use annulus_cluster::message::PeerMessage;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
@@ -174,6 +175,9 @@ impl Clock {
     ) {
         let ahead_us = stamp.wall().0.saturating_sub(cx.wall.0);
         let is_far = (CLOCK_OFFSET_MAX_US..FOLLOW_US_MAX).contains(&ahead_us);
+        if is_far {
+            cx.stamps_ahead_until = cx.now.after_nanos(2 * ANNOUNCE_NANOS_MAX);
+        }
         if !is_far || !self.follows_stamps {
             return;
         }

@@ -281,7 +281,7 @@ fn interrupted_restore_completes_when_run_again() {
     default.put(MARKER, b"interrupted").unwrap();
     // A write with an unknown outcome can appear after it was repeated.
     let restored_carts = other.client().namespace("carts").unwrap();
-    for (key, value) in [(MARKER, "interrupted"), (b"cart", "bread"), (b"cart", "bread")] {
+    for (key, value) in [(MARKER, "interrupted"), (b"k0", "v"), (b"k0", "v")] {
         restored_carts.put(key, value.as_bytes()).unwrap();
     }
 

@@ -391,7 +391,7 @@ impl Destination {
         let reads = self.read(&items).await?;
         let counts = &mut *counts.borrow_mut();
         for (mut item, read) in items.into_iter().zip(&reads) {
-            // A marked namespace is written again, which removes duplicates.
+            // A marked namespace is written again, which removes or reports duplicates.
             let allowed =
                 if self.state == State::Marked { Excess::Duplicate } else { Excess::None };
             if item.remove_present(read) > allowed {
@@ -506,8 +506,10 @@ impl Destination {
                 item.values.clear();
             }
             (Excess::Foreign, _) => return Err(self.interference_error()),
-            // All values are written again, and replace those that were read.
-            (_, Mode::Siblings) if needs_rewrite || excess == Excess::Duplicate => {
+            // The value replaces those that were read. With several values, an interruption could lose the later ones.
+            (_, Mode::Siblings)
+                if item.values.len() == 1 && (needs_rewrite || excess == Excess::Duplicate) =>
+            {
                 options.context = read.context;
             }
             (_, Mode::Lww) if needs_rewrite => {
@@ -515,7 +517,11 @@ impl Destination {
                     options.condition = Condition::IfVersion(found.version);
                 }
             }
-            _ => *item = rest,
+            (Excess::Duplicate, _) => {
+                self.warn_of_duplicates();
+                *item = rest;
+            }
+            (Excess::None, _) => *item = rest,
         }
         Ok(())
     }
@@ -523,8 +529,8 @@ impl Destination {
     fn warn_of_duplicates(&self) {
         if !self.has_warned_of_duplicates.replace(true) {
             self.patience.observer.notice(&format!(
-                "warning: keys of the namespace `{}` may have the same sibling twice: writes with an unknown \
-                 outcome were repeated while a replica could not be read. No value is missing",
+                "warning: keys of the namespace `{}` may have the same sibling twice, because writes with an \
+                 unknown outcome were repeated. No value is missing",
                 self.namespace.name()
             ));
         }

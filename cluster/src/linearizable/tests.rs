@@ -215,6 +215,20 @@ fn one_wrong_clock_ends_no_ttl_early() {
     }
 }
 
+#[test]
+fn one_wrong_clock_lengthens_a_ttl_by_at_most_a_minute() {
+    let lead_ms_max = |error_us| {
+        let lead_ms = |seed| {
+            let mut world = World::new(seed, Broken::Nothing);
+            (world.has_ttls, world.wrong_clock_us) = (true, Some(error_us));
+            run_to_end(world).1.ttl_lead_ms_max
+        };
+        (0..SEEDS / 48).map(lead_ms).max()
+    };
+    assert!(lead_ms_max(50_000_000) > Some(49_000));
+    assert_eq!(lead_ms_max(70_000_000), Some(0));
+}
+
 /// A replica promises a high ballot, restarts, and is asked for a lower one.
 #[test]
 fn promise_survives_a_restart_through_the_ceiling() {

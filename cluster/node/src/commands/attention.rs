@@ -180,7 +180,7 @@ fn of_node(
                 "the clock of node {id} is {}: the node refuses writes until the clock is corrected",
                 off_by(off)
             ),
-            "correct the clock on that host: chronyc makestep",
+            "correct the clock on that host: chronyc makestep. If it is right, start the nodes that are down",
         ));
     }
     if let (Some(bytes), Some(most)) = (node.hint_bytes, node.hint_bytes_max)

@@ -19,7 +19,7 @@ use crate::member::{NodeId, majority};
 const CLOCKS_WAIT_NANOS: u64 = 100_000_000;
 /// The same after a round was postponed, so that a distant replica can settle the dispute.
 const CLOCKS_WAIT_NANOS_MAX: u64 = 400_000_000;
-/// Another clock lengthens a TTL by at most this much, in microseconds. Beyond it, the TTL does not start.
+/// One clock lengthens a TTL by at most this much, in microseconds. Beyond it, the TTL does not start.
 pub const START_LEAD_US_MAX: u64 = 60_000_000;
 /// A proposer treats a value as live for at most this long after its own clock has reached the expiry time, in
 /// microseconds. It is far shorter than the period of the horizon, also in the model, whose times are much shorter.
@@ -159,10 +159,15 @@ impl KeyOp {
         let is_behind = range.latest.0.saturating_sub(own.0) > CLOCK_OFFSET_MAX_US;
         let is_blind = matches!(self.goal, Goal::Write(Expect::Always, _)) && !is_derived;
         let lacks_time = time.is_none() && !is_blind;
-        if (lacks_time || (starts_ttl && is_behind)) && self.await_clocks(moment.now) {
+        // Without a lower bound, only a probe has disagreed, and its clock may be one that its own node distrusts.
+        let is_far_ahead =
+            range.earliest.0 > 0 && own.0.saturating_sub(range.earliest.0) > START_LEAD_US_MAX;
+        let disputes_start = starts_ttl && (is_behind || is_far_ahead);
+        if (lacks_time || disputes_start) && self.await_clocks(moment.now) {
             return Verdict::Wait;
         }
         let is_bounded = range.latest.0.saturating_sub(own.0) <= START_LEAD_US_MAX
+            && !is_far_ahead
             && !self.expiry.is_clock_unchecked;
         if lacks_time || (starts_ttl && !is_bounded) {
             return Verdict::Postpone;

@@ -180,6 +180,8 @@ pub(super) struct World {
     /// Proposals that have started or ended a TTL, and those among them that were early by true time.
     pub(super) ttl_proposals: u64,
     pub(super) early_ttl_proposals: u64,
+    /// The most by which the start of a TTL was ahead of true time.
+    pub(super) ttl_lead_ms_max: u64,
     /// All replicas have all writes up to this timestamp.
     complete: u64,
     /// Retries to come, with the index of their operation.
@@ -218,6 +220,7 @@ impl World {
             wrong_clock_us: None,
             ttl_proposals: 0,
             early_ttl_proposals: 0,
+            ttl_lead_ms_max: 0,
             complete: 0,
             copies: Vec::new(),
             begun: BTreeMap::new(),

@@ -140,7 +140,7 @@ pub(super) fn answer<D: Disk, R: Runtime>(
             let when = if is_late { " in time" } else { "" };
             let what = format!(
                 "too few replicas of the key could vote{when} ({answered} replied); a majority must be complete \
-                 and have working disks, so this attempt has changed nothing"
+                 and have working disks and agreeing clocks, so this attempt has changed nothing"
             );
             let failure = Failure::new(Status::UNAVAILABLE, &what);
             clients.answer(cx, origin, &Answer::Failure(failure));

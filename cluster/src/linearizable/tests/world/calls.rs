@@ -164,6 +164,8 @@ impl World {
                 let ttl_ms = value.and_then(|it| self.ttl_ms(it));
                 is_early =
                     ttl_ms.zip(op_of.event).map(|(_, it)| start_ms < self.history[it].invoked / MS);
+                let lead_ms = ttl_ms.map_or(0, |_| start_ms.saturating_sub(self.now / MS));
+                self.ttl_lead_ms_max = self.ttl_lead_ms_max.max(lead_ms);
                 let expiry_ms = ttl_ms.map_or(0, |ttl_ms| start_ms + ttl_ms);
                 (Rec { stored: version, version, value, expiry_ms, remembers }, memory)
             }

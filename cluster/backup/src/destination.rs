@@ -40,7 +40,7 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// the cluster avoids a stalled disk after this time.
 const FIRST_WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 /// The timeout of a read of all replicas. A read of a quorum follows it.
-const READ_ALL_TIMEOUT: Duration = Duration::from_secs(2);
+const READ_ALL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A key of the backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -416,8 +416,8 @@ impl Destination {
         }
         let backoff = self.patience.backoff(self.namespace.name());
         let (mut may_exist, mut is_retry) = (self.state == State::Marked, false);
-        // Whether a sibling may have been written unnoticed, and whether a read could have overlooked it.
-        let (mut is_uncertain, mut may_duplicate) = (false, false);
+        // Whether an attempt may have written a sibling to too few replicas.
+        let mut is_uncertain = false;
         loop {
             // Without a read, the operations contain all values, so a retry can take them from there.
             let count = items.len();
@@ -428,14 +428,10 @@ impl Destination {
             let mut options =
                 vec![WriteOptions { condition: absent, ..WriteOptions::default() }; count];
             if may_exist {
-                let of_all = match is_uncertain {
-                    true => self.read_at(&items, Level::All, READ_ALL_TIMEOUT).await.ok(),
-                    false => None,
-                };
-                may_duplicate = is_uncertain && of_all.is_none();
-                let reads = match of_all {
-                    Some(reads) => reads,
-                    None => self.read(&items).await?,
+                let is_resumed = self.state == State::Marked && self.mode == Mode::Siblings;
+                let reads = match is_uncertain || is_resumed {
+                    true => self.read_all_replicas(&items).await?,
+                    false => self.read(&items).await?,
                 };
                 let needs_rewrite = if self.mode == Mode::Lww { is_retry } else { is_uncertain };
                 for ((item, options), read) in missing.iter_mut().zip(&mut options).zip(reads) {
@@ -473,10 +469,6 @@ impl Destination {
             // The values of a key that is retried are refused again.
             for (_, operation) in surplus.into_iter().filter(|(owner, _)| !failed[*owner]) {
                 self.keep_surplus(operation)?;
-            }
-            let is_rewritten = |owner: &usize| !failed[*owner];
-            if may_duplicate && owners.iter().any(is_rewritten) {
-                self.warn_of_duplicates();
             }
             let Some(error) = cause else { return Ok(()) };
             backoff.wait(&error).await?;
@@ -529,8 +521,9 @@ impl Destination {
     fn warn_of_duplicates(&self) {
         if !self.has_warned_of_duplicates.replace(true) {
             self.patience.observer.notice(&format!(
-                "warning: keys of the namespace `{}` may have the same sibling twice, because writes with an \
-                 unknown outcome were repeated. No value is missing",
+                "warning: writes with an unknown outcome may have left a second copy of siblings in the namespace \
+                 `{0}`. No value is missing, but a copy on a node that is down can outlive a later delete. For an \
+                 exact result, run `annulus ns truncate {0}`, and restore it again when all nodes are up",
                 self.namespace.name()
             ));
         }
@@ -575,6 +568,17 @@ impl Destination {
     async fn read(&self, items: &[Item]) -> Result<Vec<Read>> {
         let read = async || self.read_at(items, Level::Default, REQUEST_TIMEOUT).await;
         self.patience.retry(self.namespace.name(), read).await
+    }
+
+    /// Finds the siblings that only one replica has. If a replica does not reply, it warns and reads a quorum.
+    async fn read_all_replicas(&self, items: &[Item]) -> Result<Vec<Read>> {
+        if !self.has_warned_of_duplicates.get()
+            && let Ok(reads) = self.read_at(items, Level::All, READ_ALL_TIMEOUT).await
+        {
+            return Ok(reads);
+        }
+        self.warn_of_duplicates();
+        self.read(items).await
     }
 
     async fn read_at(

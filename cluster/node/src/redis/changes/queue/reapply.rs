@@ -23,7 +23,7 @@ use crate::redis::changes::change::ReplyContext;
 use crate::redis::changes::ttl;
 
 impl ChangeQueues {
-    /// See [`Responder::reapply_redis_changes`](crate::context::responder::Responder::reapply_redis_changes).
+    /// See [`Extension::recompute`](crate::context::responder::Extension::recompute).
     pub(crate) fn reapply<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,

@@ -314,6 +314,27 @@ fn live_ttls_are_restored_and_exported_after_a_clock_was_ahead() {
     assert!(node.cli(&["export", "--ns", "copy"]).expect_code(0).text().contains("held"));
 }
 
+/// No majority tells the node the right time.
+#[test]
+#[ignore = "slow"]
+fn live_ttls_are_restored_through_a_node_whose_clock_is_ahead() {
+    let dir = scratch();
+    let (first, target) = (cluster(dir.path(), "first"), dir.path().join("target"));
+    let _ = first.cli(&["put", "lease", "held", "--ttl", "1h"]).expect_code(0);
+    let _ = back_up(&first, &target, &[]).expect_code(0);
+    let second = setup(dir.path(), "second").with("join", &first.client.to_string()).start();
+    eventually("the node has joined", WAIT_TIMEOUT, || first.is_settled(2));
+    let _ = first.cli(&["ns", "create", "copy"]).expect_code(0);
+    let second = second.terminate().0.under(&["env", &clock_ahead(dir.path())]).start();
+    second.await_log("the node refuses writes");
+    let restore = ["restore", text(&target), "--ns", "default=copy", "--json"];
+    assert_eq!(second.cli(&restore).expect_code(0).json()["keys"], 2);
+    let _second = second.terminate().0.under(&[]).start();
+    eventually("the value can be read", WAIT_TIMEOUT, || {
+        first.cli(&["get", "lease", "--ns", "copy"]).text().contains("held")
+    });
+}
+
 #[test]
 fn client_clock_neither_names_nor_expires_backups() {
     let dir = scratch();

@@ -15,6 +15,7 @@ use annulus_node::commands::{
 use annulus_node::health::{Fault, Outage};
 use annulus_node::internal::{ClockReply, LossReport};
 use annulus_node::metadata::upgrade::LEVELS;
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::coverage::MissingShards;
@@ -22,6 +23,8 @@ use super::interval::Position;
 use super::{BackupError, Connector, Result, backup_error, parse_reply};
 
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a restore waits for the clock of each node.
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// A program that is too old for a cluster renews the series of this name, followed by its highest format version.
 /// The node then warns in `annulus status`.
 pub const OUTDATED_PREFIX: &str = "outdated-";
@@ -163,6 +166,21 @@ pub async fn expiry_time(client: &Client) -> std::result::Result<WallMicros, Err
         Err(error) => return Err(error),
     };
     Ok(WallMicros(reported.or(client.welcome().map(|it| it.wall_us)).unwrap_or(0)))
+}
+
+/// The earliest [`expiry_time`] of the nodes that reply in time. A node whose clock is ahead cannot correct it while too
+/// few nodes are up.
+pub(super) async fn earliest_expiry_time(
+    connector: &Connector,
+    client: &Client,
+) -> Result<WallMicros> {
+    let time = expiry_time(client).await.map_err(backup_error)?;
+    let welcome = client.welcome().filter(|it| it.nodes.len() > 1);
+    let time_of =
+        async |address: &str| expiry_time(&connector.connect(Some(address)).await.ok()?).await.ok();
+    let nodes = welcome.iter().flat_map(|it| &it.nodes);
+    let times = nodes.map(|it| tokio::time::timeout(CLOCK_TIMEOUT, time_of(&it.address)));
+    Ok(join_all(times).await.into_iter().flatten().flatten().fold(time, WallMicros::min))
 }
 
 /// The node with a target and the lowest ID that is up. Nodes that have found a backup in their target come first, so

@@ -11,14 +11,14 @@ use annulus_node::commands::LoadOrder;
 use indicatif::ProgressBar;
 use serde::{Deserialize, Serialize};
 
-use super::cluster::expiry_time;
+use super::cluster::earliest_expiry_time;
 use super::destination::{self, Destination, Destinations, Item, NAMED_KEYS_MAX, State};
 use super::exactness::Flaws;
 use super::patience::Patience;
 use super::plan::Plan;
 use super::reader::Sources;
 use super::walk::{Walk, Walked};
-use super::{Connector, Result, backup_error};
+use super::{Connector, Result};
 
 /// The result of loading one or more shares.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -80,11 +80,11 @@ impl Loaded {
 }
 
 impl<'a> Loading<'a> {
-    /// A pass over the keys that are alive by the cluster's clock.
+    /// A pass over the keys that are alive by the clock of any node.
     pub(super) async fn walk(&self, sources: &'a Arc<Sources>) -> Result<Walk<'a>> {
         let welcome = self.client.welcome();
         let shards: u32 = welcome.map_or(1, |it| it.nodes.iter().map(|it| it.shard_count).sum());
-        let now = expiry_time(self.client).await.map_err(backup_error)?;
+        let now = earliest_expiry_time(self.connector, self.client).await?;
         Ok(Walk::new(sources, now, shards.div_ceil(sources.share.count.into()), self.bar))
     }
 

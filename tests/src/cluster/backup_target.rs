@@ -33,8 +33,6 @@ pub(super) struct BackupTarget {
     /// Draws the damage of backups. Without it, none is injected.
     rng: Option<Rng>,
     pub(super) stats: BackupStats,
-    /// The IDs of the nodes in whose tables a fault was injected, even if it destroyed no record. This excuses no loss.
-    pub(super) struck_nodes: BTreeSet<u32>,
 }
 
 /// What has become of the backups of a scenario.
@@ -208,9 +206,8 @@ impl SimCluster {
             "backup {index} is damaged for {:?}; faults on nodes {:?}, and in the target for {:?}",
             backup.damaged_namespaces, faults.on_nodes, faults.in_target
         );
-        let struck = &faults.on_nodes | &self.archive.target.struck_nodes;
         let checks = [
-            (backup.damaged_nodes.is_subset(&struck), "names an intact node as damaged"),
+            (backup.damaged_nodes.is_subset(&faults.on_nodes), "names an intact node as damaged"),
             (
                 backup.damaged_namespaces.is_empty()
                     || faults.excuse_damage(backup, &BTreeSet::new()),

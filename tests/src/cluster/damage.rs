@@ -227,7 +227,6 @@ impl SimCluster {
         let disk = self.disk(node, shard).clone();
         // Compaction may have removed the table, and not synced the directory yet.
         let Some(file) = disk.read_file(table) else { return };
-        self.archive.target.struck_nodes.insert(node + 1);
         let footer = file.len() as u64 - SECTION_BYTES;
         let mut flip = |first, end| disk.flip_bit(table, rng.between(first * 8, end * 8 - 1));
         match damage {

@@ -49,6 +49,8 @@ pub(super) struct StoredBlock {
     pub(super) bytes: Range<u64>,
     /// The tokens that the index assigns to it, or those of the table if that cannot be opened.
     pub(super) tokens: TokenRange,
+    /// Whether the table can be opened. For its only block, `tokens` does not show that.
+    is_indexed: bool,
     pub(super) records: Vec<StoredRecord>,
 }
 
@@ -187,7 +189,9 @@ async fn read_table(
         (dir.join(TABLE_DIR).join(id.file_name()), file_salt(owner.cluster, owner.shard, id));
     let open = async || disk.open(&path, OpenMode::Read).await;
     let mut found = Vec::new();
-    match Table::open(open().await?, TableIdentity { id, salt, path: path.clone() }).await {
+    let table = Table::open(open().await?, TableIdentity { id, salt, path: path.clone() }).await;
+    let is_indexed = table.is_ok();
+    match table {
         Ok(table) => {
             let index = table.index();
             for number in 0..index.block_count() {
@@ -212,7 +216,13 @@ async fn read_table(
         let BlockHandle { offset, len } = block.handle();
         let records = block.iter().filter(|it| entry.live.contains(it.token));
         let records = records.map(|it| StoredRecord::of(&it)).collect();
-        StoredBlock { table: path.clone(), bytes: offset..offset + u64::from(len), tokens, records }
+        StoredBlock {
+            table: path.clone(),
+            bytes: offset..offset + u64::from(len),
+            tokens,
+            is_indexed,
+            records,
+        }
     };
     Ok(found.into_iter().map(stored).collect())
 }

@@ -22,6 +22,7 @@
 //! `observer.rs` records what clients cannot see, and `planted.rs` has bugs that test the checkers.
 //! `drives.rs` has the faults of single drives, and `hedging.rs` the clients that hedge.
 //! `damage.rs` damages files, and `survey.rs` finds the records that a disk still has. `recovery.rs` accepts losses.
+//! `logging.rs` prints the nodes' log.
 //! Nodes are numbered from 0; as origins of writes, from 1.
 
 mod archive_faults;
@@ -41,6 +42,7 @@ mod history_log;
 mod host;
 mod items;
 pub(crate) mod lockstep;
+pub mod logging;
 mod members;
 mod monitor;
 mod nodes;

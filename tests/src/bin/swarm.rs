@@ -15,6 +15,7 @@ use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use annulus_tests::checker::Tally;
+use annulus_tests::cluster::logging::print_log;
 use annulus_tests::scenarios::{SCENARIOS, Scenario};
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
@@ -37,6 +38,9 @@ struct Arguments {
     /// Run this one seed again
     #[arg(long, conflicts_with_all = ["seeds", "first"])]
     seed: Option<u64>,
+    /// Print the log of the nodes, with a filter such as `info` or `annulus_node::anti_entropy=debug`
+    #[arg(long, value_name = "FILTER", requires = "seed")]
+    log: Option<String>,
     /// Stop after this many seconds
     #[arg(long)]
     seconds: Option<u64>,
@@ -63,6 +67,10 @@ fn main() -> ExitCode {
             }
         }
         return ExitCode::SUCCESS;
+    }
+    if let Some(Err(error)) = arguments.log.as_deref().map(print_log) {
+        eprintln!("invalid log filter: {error}");
+        return ExitCode::FAILURE;
     }
     let count = arguments.seed.map(|_| 1).or(arguments.seeds);
     let by_clock = if count.is_some() { 0 } else { now().as_secs() << 20 };

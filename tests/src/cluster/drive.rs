@@ -57,6 +57,7 @@ impl SimCluster {
 
     fn step(&mut self, until: Instant) {
         let now = self.now();
+        super::logging::begin_step(now, None);
         if self.next_arrival().is_some_and(|next| next <= now) {
             self.arrive(now);
         }
@@ -187,6 +188,7 @@ impl SimCluster {
     fn turn(&mut self, address: ShardAddress) {
         self.executor.advance_slightly();
         self.turns += 1;
+        super::logging::begin_step(self.now(), Some(address));
         let (began, reachable) = (self.now(), self.reachable_from(address.node));
         let node = &mut self.nodes[address.node as usize];
         let waiting: Vec<usize> = node.hosts.iter().map(|host| host.mesh_waiting()).collect();

@@ -28,9 +28,7 @@ pub use node_ips::NodeIps;
 pub use replies::{Replies, Ticket};
 
 use crate::wire::decoder::{Frame, FrameDecoder};
-use crate::wire::frame::{
-    FRAME_BODY_MAX, FrameError, FrameHeader, HEADER_SIZE, Opcode, REPLY, flag,
-};
+use crate::wire::frame::{FRAME_BODY_MAX, FrameError, FrameHeader, HEADER_SIZE, Opcode, REPLY};
 use crate::wire::hello::{self, Hello, Welcome};
 use crate::wire::request::{DecodeContext, Request};
 use crate::wire::response::{self, Failure};
@@ -305,7 +303,7 @@ impl ServerConnection {
             if header.opcode & REPLY != 0 {
                 return Err(self.close(out, Close::of(FrameError::WrongDirection)));
             }
-            if header.flags & flag::ABSOLUTE != 0 && !self.state.deadlines.reports_clock {
+            if header.flags & self.state.refused_flags != 0 {
                 return Err(self.close(out, Close::of(FrameError::UnknownFlags)));
             }
             let mut replies = Replies { state: &mut self.state, out };
@@ -360,6 +358,12 @@ impl ServerConnection {
     #[inline]
     pub fn set_backlog_nanos(&mut self, nanos: u64) {
         self.state.deadlines.backlog_nanos = nanos;
+    }
+
+    /// Sets the field `hedge_delay_us` of the replies to HELLO.
+    #[doc(hidden)]
+    pub fn set_hedge_delay_nanos(&mut self, nanos: u64) {
+        self.state.hedge_delay_us = u32::try_from(nanos / 1000).unwrap_or(u32::MAX);
     }
 
     /// The client has closed the connection during a pause of the shard: the writes in the backlog are refused.

@@ -12,8 +12,8 @@ use super::{Arrival, Caller, NANOS_PER_MS, NodeIps, ServerInfo, User};
 use crate::wire::codec::size_u32;
 use crate::wire::frame::{EVENT, FRAME_BODY_MAX, FrameHeader, Opcode, REPLY, flag};
 use crate::wire::hello::{
-    FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_ITEMS, FEATURE_MAP, FEATURE_SHARES, GrowthLimits,
-    Hello, NamespaceInfo, Welcome, map_hint, want,
+    FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_HEDGED, FEATURE_ITEMS, FEATURE_MAP, FEATURE_SHARES,
+    GrowthLimits, Hello, NamespaceInfo, Welcome, map_hint, want,
 };
 use crate::wire::request::{DecodeContext, Refusal, Request};
 use crate::wire::response::{self, BatchResults, Failure, Page, ReadInfo, ValueRef, WriteInfo};
@@ -130,6 +130,11 @@ pub(super) struct ReplyState {
     /// The client has negotiated [`FEATURE_ITEMS`].
     pub(super) supports_items: bool,
     has_shares: bool,
+    /// The frame flags whose features the client has not negotiated.
+    pub(super) refused_flags: u8,
+    /// The latest request has the flag `HEDGED`.
+    is_hedged: bool,
+    pub(super) hedge_delay_us: u32,
     pub(super) node_ips: Option<NodeIps>,
     /// The client ignores events that it does not know.
     pub(super) takes_events: bool,
@@ -203,6 +208,14 @@ impl Replies<'_> {
     #[must_use]
     pub fn has_shares(&self) -> bool {
         self.state.has_shares
+    }
+
+    /// Whether the request that was passed to the handler last has the flag [`flag::HEDGED`].
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_hedged(&self) -> bool {
+        self.state.is_hedged
     }
 
     /// Stops counting a WATCH as in flight, so that it delays no other request. The caller limits its memory.
@@ -511,7 +524,10 @@ impl Replies<'_> {
         if let Some(ips) = self.state.node_ips.as_ref().filter(|_| hello.wants & want::IPS != 0) {
             ips.append_to(&mut welcome.nodes);
         }
-        welcome.encode_with(hello.wants, &more, &mut body);
+        welcome.encode_with_hedge_delay(hello.wants, &more, self.state.hedge_delay_us, &mut body);
+        let unless = |feature: u64, flag: u8| if common.features & feature == 0 { flag } else { 0 };
+        self.state.refused_flags =
+            unless(FEATURE_DEADLINE, flag::ABSOLUTE) | unless(FEATURE_HEDGED, flag::HEDGED);
         self.state.has_shares = common.features & FEATURE_SHARES != 0;
         self.state.follows_map = common.features & FEATURE_MAP != 0;
         self.state.supports_items = common.features & FEATURE_ITEMS != 0;
@@ -624,6 +640,7 @@ impl Replies<'_> {
             }
             Ok(request) => {
                 let longs_before = timing.longs_before;
+                self.state.is_hedged = header.flags & flag::HEDGED != 0;
                 handler(self, Arrival { ticket, deadline, longs_before }, request);
             }
             Err(refusal) => self.failure(ticket, &refusal.into()),
@@ -664,6 +681,9 @@ impl ReplyState {
             follows_map: false,
             supports_items: false,
             has_shares: false,
+            refused_flags: flag::ABSOLUTE | flag::HEDGED,
+            is_hedged: false,
+            hedge_delay_us: 0,
             node_ips: None,
             takes_events: false,
             has_old_map: false,

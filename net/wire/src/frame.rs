@@ -33,8 +33,10 @@ pub mod flag {
     pub const HOT: u8 = 1 << 3;
     /// Request: the time in the header is a deadline in the server's clock (`deadline.rs`).
     pub const ABSOLUTE: u8 = 1 << 4;
+    /// Request: an earlier attempt of the same call is unanswered, so a quota has been charged already.
+    pub const HEDGED: u8 = 1 << 5;
     /// The flags that this version understands.
-    pub const KNOWN: u8 = SLICE | OLD_MAP | HOT | ABSOLUTE;
+    pub const KNOWN: u8 = SLICE | OLD_MAP | HOT | ABSOLUTE | HEDGED;
 }
 
 /// Opcode of what a server tells by itself, as one frame with the request id 0, to clients with the feature GROWTH.

@@ -69,6 +69,8 @@ pub const FEATURE_WATCH: u64 = 1 << 11;
 pub const FEATURE_SHARES: u64 = 1 << 12;
 /// Feature: a HELLO may request [`want::IPS`].
 pub const FEATURE_IPS: u64 = 1 << 13;
+/// Feature: a request may have the flag [`HEDGED`](super::frame::flag::HEDGED), and the server suggests a first delay.
+pub const FEATURE_HEDGED: u64 = 1 << 14;
 /// Longest client or namespace name, in bytes.
 pub const NAME_SIZE_MAX: usize = 256;
 /// Longest credential, in bytes.
@@ -238,6 +240,7 @@ impl Default for Limits {
 /// | 20     | 4    | frame_ms         | time for a frame to arrive                                  |
 /// | 24     | 4    | message_ms       | time for all slices of a message to arrive                  |
 /// | 28     | 4    | idle_ms          | a connection without requests is closed after this; 0: never |
+/// | 32     | 4    | hedge_delay_us   | with [`FEATURE_HEDGED`]: delay of a client's first hedges   |
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct GrowthLimits {
     /// Of requests that name none, in milliseconds.
@@ -251,16 +254,18 @@ pub struct GrowthLimits {
 }
 
 impl GrowthLimits {
+    /// Without `hedge_delay_us`.
     const SIZE: u32 = 32;
 
-    fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u32(GrowthLimits::SIZE);
+    fn encode(&self, hedge_delay_us: Option<u32>, out: &mut Vec<u8>) {
+        out.put_u32(GrowthLimits::SIZE + hedge_delay_us.map_or(0, |_| 4));
         out.put_u64(annulus_model::limits::TTL_MS_MAX);
         out.put_u32(size_u32(super::operation::CONTEXT_SIZE_MAX));
         out.put_u32(size_u32(super::request::PING_SIZE_MAX));
         for millis in [self.deadline_ms, self.frame_ms, self.message_ms, self.idle_ms] {
             out.put_u32(u32::try_from(millis).unwrap_or(u32::MAX));
         }
+        hedge_delay_us.into_iter().for_each(|micros| out.put_u32(micros));
     }
 }
 
@@ -430,6 +435,18 @@ impl Welcome {
     /// The same with further limits, for clients with [`FEATURE_GROWTH`].
     #[doc(hidden)]
     pub fn encode_with(&self, wants: u32, more: &GrowthLimits, out: &mut Vec<u8>) {
+        self.encode_with_hedge_delay(wants, more, 0, out);
+    }
+
+    /// The same with the field `hedge_delay_us` of those limits.
+    #[doc(hidden)]
+    pub fn encode_with_hedge_delay(
+        &self,
+        wants: u32,
+        more: &GrowthLimits,
+        hedge_delay_us: u32,
+        out: &mut Vec<u8>,
+    ) {
         let (runs, nodes, namespaces) = self.parts(wants);
         out.put(&MAGIC);
         out.put_u16(self.version);
@@ -472,7 +489,7 @@ impl Welcome {
             out.put_short(namespace.name.as_bytes());
         }
         if self.features & FEATURE_GROWTH != 0 {
-            more.encode(out);
+            more.encode((self.features & FEATURE_HEDGED != 0).then_some(hedge_delay_us), out);
         }
         if wants & want::PLACES != 0 {
             for Node { place, .. } in nodes {
@@ -488,6 +505,15 @@ impl Welcome {
     /// [`Malformed`]: this is no answer to a HELLO.
     #[doc(hidden)]
     pub fn decode(body: &[u8]) -> Result<Welcome, Malformed> {
+        Welcome::decode_with_hedge_delay(body).map(|(welcome, _)| welcome)
+    }
+
+    /// As [`Welcome::decode`], and also returns `hedge_delay_us`, or 0 if the server has not sent it.
+    ///
+    /// # Errors
+    /// [`Malformed`]: this is no answer to a HELLO.
+    #[doc(hidden)]
+    pub fn decode_with_hedge_delay(body: &[u8]) -> Result<(Welcome, u32), Malformed> {
         let mut reader = Reader::new(body);
         if reader.array::<8>()? != MAGIC {
             return Err(Malformed("HELLO without the magic bytes"));
@@ -548,10 +574,13 @@ impl Welcome {
             let name = reader.name(NAME_SIZE_MAX)?.to_owned();
             welcome.namespaces.push(NamespaceInfo { id, mode, name });
         }
+        let mut hedge_delay_us = 0;
         if welcome.features & FEATURE_GROWTH != 0 {
             // For drivers that do not know these limits, and for what later versions add.
             let size = reader.u32()?;
-            reader.bytes(usize::try_from(size).unwrap_or(usize::MAX))?;
+            let more = reader.bytes(usize::try_from(size).unwrap_or(usize::MAX))?;
+            let field = more.get(GrowthLimits::SIZE as usize..).unwrap_or_default();
+            hedge_delay_us = Reader::new(field).u32().unwrap_or(0);
         }
         // The body ends here if places were not requested, or the server does not support them.
         let places = reader.rest();
@@ -563,7 +592,7 @@ impl Welcome {
             }
         }
         reader.finish()?;
-        Ok(welcome)
+        Ok((welcome, hedge_delay_us))
     }
 }
 

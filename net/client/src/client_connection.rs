@@ -14,8 +14,8 @@ use annulus_wire::deadline::{self, ClockReport, RemoteClock};
 use annulus_wire::decoder::FrameDecoder;
 use annulus_wire::frame::{EVENT, FRAME_BODY_MAX, FrameError, FrameHeader, Opcode, REPLY, flag};
 use annulus_wire::hello::{
-    FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_SHARES, Hello,
-    Welcome,
+    FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_HEDGED, FEATURE_NO_CONTEXT, FEATURE_ONCE,
+    FEATURE_SHARES, Hello, Welcome,
 };
 use annulus_wire::internal::Watch;
 use annulus_wire::request::{DecodeContext, Outgoing};
@@ -181,6 +181,7 @@ pub struct ClientConnection {
     versions: Versions,
     /// Features that both ends support.
     features: u64,
+    hedge_delay_us: u32,
     closing: bool,
     server_clock: RemoteClock,
     /// A clock report that awaits [`ClientConnection::note_arrival`]: when its request was sent, and the server's clock.
@@ -211,6 +212,7 @@ impl ClientConnection {
             limits: None,
             versions: hello.versions(),
             features: 0,
+            hedge_delay_us: 0,
             closing: false,
             server_clock: RemoteClock::default(),
             reported: None,
@@ -236,6 +238,23 @@ impl ClientConnection {
         now: Instant,
         deadline: Instant,
         known: u16,
+        request: &Outgoing<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<u32, Unsent> {
+        self.send_with_flags(now, deadline, known, 0, request, out)
+    }
+
+    /// As [`ClientConnection::send`]. `flags` is 0 or [`flag::HEDGED`], which is omitted if the server lacks its feature.
+    ///
+    /// # Errors
+    /// [`Unsent`]: nothing was sent.
+    #[doc(hidden)]
+    pub fn send_with_flags(
+        &mut self,
+        now: Instant,
+        deadline: Instant,
+        known: u16,
+        flags: u8,
         request: &Outgoing<'_>,
         out: &mut Vec<u8>,
     ) -> Result<u32, Unsent> {
@@ -265,14 +284,16 @@ impl ClientConnection {
             return Err(Unsent::WindowFull);
         }
         let left_us = u32::try_from(deadline.nanos_since(now) / 1000).unwrap_or(u32::MAX);
-        let mut head = Head { time_or_window: left_us.max(1), code: known, ..Head::default() };
+        let flags = if self.features & FEATURE_HEDGED != 0 { flags } else { 0 };
+        let mut head =
+            Head { time_or_window: left_us.max(1), code: known, flags, ..Head::default() };
         if self.features & FEATURE_DEADLINE != 0 && deadline::may_write(request.opcode().request())
         {
             let encode =
                 |now: Instant| deadline::encode(now.after_nanos(u64::from(left_us) * 1000));
             let server_now = self.server_clock.estimate(now, deadline);
             head.time_or_window = server_now.map_or(deadline::UNKNOWN, encode);
-            head.flags = flag::ABSOLUTE;
+            head.flags |= flag::ABSOLUTE;
         }
         let id = self.enqueue(head, now, deadline, request, out);
         if size > FRAME_BODY_MAX {
@@ -415,6 +436,13 @@ impl ClientConnection {
         self.features & FEATURE_HEDGE != 0 && self.features & FEATURE_ONCE != 0
     }
 
+    /// The field of the server's first reply to HELLO; 0 if that lacks the field.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn hedge_delay_us(&self) -> u32 {
+        self.hedge_delay_us
+    }
+
     /// How many more requests the server accepts now; a long one may still be refused.
     #[must_use]
     pub fn room(&self) -> usize {
@@ -538,7 +566,8 @@ impl ClientConnection {
                 let message = decode_failure(status, body)?.message.to_owned();
                 return Err(Lost::Refused { status, message });
             }
-            let welcome = Welcome::decode(body)?;
+            let welcome;
+            (welcome, self.hedge_delay_us) = Welcome::decode_with_hedge_delay(body)?;
             if !self.versions.include(welcome.version) {
                 return Err(
                     Malformed("the server chose a protocol version that was not offered").into()
@@ -549,8 +578,9 @@ impl ClientConnection {
             return Ok(());
         }
         if pending.opcode == Opcode::Hello.request() && !self.is_hedging() {
-            // A node begins to offer the feature when its cluster is finalized.
-            self.features |= Welcome::decode(body).map_or(0, |it| it.features & FEATURE_HEDGE);
+            // A node begins to offer these features when its cluster is finalized.
+            let offered = Welcome::decode(body).map_or(0, |it| it.features);
+            self.features |= offered & (FEATURE_HEDGE | FEATURE_HEDGED);
         }
         visit(Event::Reply(Reply { id, status, hot: header.flags & flag::HOT != 0, body }));
         Ok(())

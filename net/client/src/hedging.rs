@@ -25,7 +25,8 @@ const MS: u64 = 1_000_000;
 /// Cost of a hedge in the budget. An answered call earns [`HedgeOptions::percent`], so by default a fiftieth.
 const HEDGE_COST: u64 = 250;
 const BUDGET_MAX: u64 = 20 * HEDGE_COST;
-/// Only stuck attempts may use this part of the budget, so that jitter on all nodes cannot hold up a failover.
+/// Only stuck attempts may use this part of the budget, so that jitter on all nodes cannot hold up a failover. A new
+/// client has only this part.
 const BUDGET_RESERVE: u64 = 10 * HEDGE_COST;
 
 /// A connection on which an attempt was sent.
@@ -108,7 +109,7 @@ impl<C: Connection> Hedger<C> {
             repeats_writes: false,
             options,
             delays: delay::Delays::new(options.delay_nanos_min),
-            budget: BUDGET_MAX,
+            budget: BUDGET_RESERVE,
             slow: slow::SlowShards::new(),
             timestamps: bounds::Timestamps::default(),
             ids: ids::WriterIds::new(first_writer),
@@ -118,6 +119,11 @@ impl<C: Connection> Hedger<C> {
     /// Records the `wall_us` of a HELLO reply.
     pub fn set_server_time(&mut self, wall_us: u64, now: Instant) {
         self.timestamps.set_wall(wall_us, now);
+    }
+
+    /// Records the `hedge_delay_us` of a new connection, and the time that it took to open.
+    pub fn note_connection(&mut self, hedge_delay_us: u32, handshake_nanos: u64) {
+        self.delays.note_connection(u64::from(hedge_delay_us) * 1000, handshake_nanos);
     }
 
     /// Records that some node is down, so that writes may change their route.

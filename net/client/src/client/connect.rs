@@ -367,6 +367,7 @@ impl Pool {
         self.cluster.get_or_init(|| welcome.cluster);
         state.ids.set_server_time(welcome.wall_us, now);
         state.hedger.set_server_time(welcome.wall_us, now);
+        state.hedger.note_connection(opened.connection.hedge_delay_us(), opened.handshake_nanos);
         self.note_features(welcome);
         let this = self.this.clone();
         let on_old_map = Box::new(move |node, known| {

@@ -67,6 +67,7 @@ struct Attempt {
     /// Without the name and the credential, which are in `settings`.
     hello: Hello<'static>,
     settings: Arc<Settings>,
+    began: Instant,
     deadline: Instant,
     done: OnDialed,
     /// The IP addresses that are left; `None` until the name is resolved.
@@ -149,6 +150,7 @@ impl Dialer {
             address,
             hello: Hello { name: "", credential: &[], ..*hello },
             settings,
+            began: self.clock.now(),
             deadline,
             done,
             wake_at: deadline,
@@ -360,7 +362,8 @@ impl Attempts {
             Some(Ok(Step::WouldBlock)) => {}
             Some(Ok(Step::Done(welcome))) => {
                 self.poller.remove(handshake.socket());
-                return Some(handshake.finish(*welcome, attempt.settings.login_number));
+                let nanos = self.clock.now().nanos_since(attempt.began);
+                return Some(handshake.finish(*welcome, attempt.settings.login_number, nanos));
             }
             Some(Err(error)) => {
                 self.poller.remove(handshake.socket());

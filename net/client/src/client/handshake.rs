@@ -27,6 +27,8 @@ pub(super) struct Opened {
     pub(super) welcome: Welcome,
     /// How often the client had changed its login when the attempt began.
     pub(super) login_number: u64,
+    /// The duration of the attempt, which includes at least two round trips.
+    pub(super) handshake_nanos: u64,
 }
 
 /// A HELLO, and the connection that expects its reply.
@@ -156,8 +158,14 @@ impl Handshake {
     }
 
     /// The open connection, after [`Step::Done`].
-    pub(super) fn finish(self, welcome: Welcome, login_number: u64) -> Opened {
-        Opened { stream: self.stream, connection: self.greeting.connection, welcome, login_number }
+    pub(super) fn finish(
+        self,
+        welcome: Welcome,
+        login_number: u64,
+        handshake_nanos: u64,
+    ) -> Opened {
+        let (stream, connection) = (self.stream, self.greeting.connection);
+        Opened { stream, connection, welcome, login_number, handshake_nanos }
     }
 
     /// Why a server that accepted the connection has not answered within `timeout`.

@@ -404,7 +404,7 @@ impl Link {
         on_old_map: OnOldMap,
         on_denied: OnDenied,
     ) -> Link {
-        let Opened { stream, mut connection, welcome, login_number } = opened;
+        let Opened { stream, mut connection, welcome, login_number, .. } = opened;
         connection.note_arrival(|| timer.clock.now());
         let (open, closed) = oneshot::channel();
         let shared = Arc::new(Shared {
@@ -456,14 +456,15 @@ impl Link {
         request: &Outgoing<'_>,
         flush: Flush,
     ) -> Result<oneshot::Receiver<Outcome>, Unsent> {
-        self.send_with_id(deadline, known, request, flush).map(|(_, receiver)| receiver)
+        self.send_with_id(deadline, known, 0, request, flush).map(|(_, receiver)| receiver)
     }
 
-    /// As [`Link::send`], and also returns the request's ID.
+    /// As [`Link::send`], and also returns the request's ID. `flags`: see [`ClientConnection::send_with_flags`].
     pub(crate) fn send_with_id(
         &self,
         deadline: Instant,
         known: u16,
+        flags: u8,
         request: &Outgoing<'_>,
         flush: Flush,
     ) -> Result<(u32, oneshot::Receiver<Outcome>), Unsent> {
@@ -476,7 +477,14 @@ impl Link {
         if !state.connection.awaits_prompt_reply() {
             state.busy_since = now;
         }
-        let id = state.connection.send(now, deadline, known, request, &mut state.out)?;
+        let id = state.connection.send_with_flags(
+            now,
+            deadline,
+            known,
+            flags,
+            request,
+            &mut state.out,
+        )?;
         let (sender, receiver) = oneshot::channel();
         state.answers.insert(id, sender);
         // Encrypting and copying long output would delay the caller.

@@ -17,9 +17,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 
 use annulus_model::{Instant, NamespaceId, OriginId};
 use annulus_wire::hello::{
-    FEATURE_ADD, FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_HEDGE, FEATURE_IPS, FEATURE_ITEMS,
-    FEATURE_MAP, FEATURE_MOMENT, FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS, FEATURE_SHARES,
-    FEATURE_WATCH, Hello, Mode, Welcome,
+    FEATURE_ADD, FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_HEDGE, FEATURE_HEDGED, FEATURE_IPS,
+    FEATURE_ITEMS, FEATURE_MAP, FEATURE_MOMENT, FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS,
+    FEATURE_SHARES, FEATURE_WATCH, Hello, Mode, Welcome,
 };
 use annulus_wire::login::Login;
 use futures_channel::oneshot;
@@ -344,6 +344,7 @@ impl Pool {
             | FEATURE_NO_CONTEXT
             | FEATURE_GROWTH
             | FEATURE_HEDGE
+            | FEATURE_HEDGED
             | FEATURE_ADD
             | FEATURE_WATCH
             | FEATURE_SHARES

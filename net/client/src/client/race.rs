@@ -68,6 +68,8 @@ struct InFlightAttempt {
     /// When to check it again.
     alarm: Instant,
     is_overdue: bool,
+    /// How its node is judged at the alarm.
+    kind: Kind,
 }
 
 /// State of a request's attempts.
@@ -425,16 +427,17 @@ impl Client {
             tries.hedge_at = None;
             self.send_another(spec, tries, || self.pool.take_hedge());
         }
-        if self.are_all_overdue(spec, tries, now) {
+        if self.are_all_overdue(tries, now) {
             self.send_another(spec, tries, || self.pool.retry().take());
         }
     }
 
     /// Reports the overdue copies to the failure detector. Returns whether the request should go to another node.
-    fn are_all_overdue(&self, spec: &RequestSpec<'_>, tries: &mut Attempts, now: Instant) -> bool {
+    fn are_all_overdue(&self, tries: &mut Attempts, now: Instant) -> bool {
         for flight in &mut tries.flights {
             if flight.alarm <= now {
-                let overdue = self.pool.overdue(flight.node, &flight.link, spec.kind, flight.sent);
+                let overdue =
+                    self.pool.overdue(flight.node, &flight.link, flight.kind, flight.sent);
                 flight.alarm = now.after_nanos(overdue.must_recheck);
                 flight.is_overdue = overdue.elsewhere;
             }
@@ -458,7 +461,7 @@ impl Client {
         let chosen = self.pool.choose(spec.token, spec.kind, &tries.tried, Need::Another);
         if let Some(chosen) = chosen
             && pay()
-            && let Ok(flight) = self.send(spec, &chosen)
+            && let Ok(flight) = self.send(spec, &chosen, 0)
         {
             tries.add(flight);
         }
@@ -468,10 +471,16 @@ impl Client {
         &self,
         spec: &RequestSpec<'_>,
         chosen: &Chosen,
+        flags: u8,
     ) -> std::result::Result<InFlightAttempt, Unsent> {
         let sent = self.pool.timer.clock.now();
-        let (id, receiver) =
-            chosen.link.send_with_id(spec.deadline, chosen.known, spec.request, self.flush)?;
+        let (id, receiver) = chosen.link.send_with_id(
+            spec.deadline,
+            chosen.known,
+            flags,
+            spec.request,
+            self.flush,
+        )?;
         Ok(InFlightAttempt {
             receiver,
             id,
@@ -481,6 +490,7 @@ impl Client {
             sent,
             alarm: sent.after_nanos(chosen.bound).after_nanos(spec.request.wait_nanos()),
             is_overdue: false,
+            kind: spec.kind,
         })
     }
 
@@ -503,7 +513,7 @@ impl Client {
                 continue;
             };
             spec.check_feature(&chosen.link)?;
-            match self.send(spec, &chosen) {
+            match self.send(spec, &chosen, 0) {
                 Ok(flight) => {
                     if tries.count == 0 {
                         tries.began = flight.sent;

@@ -11,7 +11,7 @@ mod routing;
 
 use annulus_model::{Instant, OriginId, Timestamp};
 use annulus_wire::fields::{Condition, Level, OperationFlags, TimestampBounds};
-use annulus_wire::frame::FRAME_BODY_MAX;
+use annulus_wire::frame::flag;
 use annulus_wire::hello::{Mode, Replica};
 use annulus_wire::operation::{Delete, Operation, Put};
 use annulus_wire::request::Outgoing;
@@ -46,6 +46,8 @@ pub struct Destination<'a> {
 pub struct Plan {
     replica: Replica,
     has_feature: bool,
+    /// An earlier attempt is unanswered.
+    is_hedge: bool,
     flags: OperationFlags,
     floor: Option<Timestamp>,
     /// Removed when the attempt is refused.
@@ -76,6 +78,8 @@ enum Urgency {
 pub struct Call<C> {
     mode: Mode,
     class: LatencyClass,
+    /// Of the request, in bytes.
+    size: usize,
     deadline: Instant,
     entries: Entries,
     attempts: Vec<Attempt<C>>,
@@ -100,24 +104,30 @@ impl<C: Connection> Call<C> {
     /// The writes of `request` have neither idempotency keys nor bounds.
     #[must_use]
     pub fn new(request: &Outgoing<'_>, mode: Mode, deadline: Instant) -> Call<C> {
-        let (operations, is_bulk) = match request {
-            Outgoing::Operation(one) => (std::slice::from_ref(one), one.size() > FRAME_BODY_MAX),
-            Outgoing::Batch(operations) => (*operations, true),
-            _ => (&[][..], true),
+        let operations = match request {
+            Outgoing::Operation(one) => std::slice::from_ref(one),
+            Outgoing::Batch(operations) => *operations,
+            _ => &[],
         };
-        let mut writes = operations.iter().filter_map(write_options).peekable();
-        let work = match (writes.peek(), mode) {
-            (None, _) => Work::Read,
-            (Some(_), Mode::Linearizable) => Work::LinearizableWrite,
-            (Some(_), _) => Work::Write,
+        let size = request.size();
+        let class = match request {
+            Outgoing::Scan(scan) => {
+                let level = scan.selection().map_or(Level::Default, |it| it.level);
+                LatencyClass::new(scan.namespace, Work::Page, level, size)
+            }
+            Outgoing::Batch(_) => class_of(operations, mode, size).of_batch(),
+            _ => class_of(operations, mode, size),
         };
+        let mut writes = operations.iter().filter_map(write_options);
         Call {
             mode,
-            class: LatencyClass { work, is_bulk },
+            class,
+            size,
             deadline,
             entries: Entries::of(request, mode),
             attempts: Vec::with_capacity(1),
-            is_pinned: work == Work::Write && writes.any(|it| it.condition != Condition::Always),
+            is_pinned: class.work == Work::Write
+                && writes.any(|it| it.condition != Condition::Always),
             needs_all: match request {
                 Outgoing::Scan(scan) => scan.selection().is_some_and(|it| it.level == Level::All),
                 _ => operations.iter().any(needs_all),
@@ -165,12 +175,11 @@ impl<C: Connection> Call<C> {
         if is_substitute {
             hedger.timestamps.note_rerouting(now);
         }
-        let mut plan =
-            Plan { replica, has_feature, flags: OperationFlags::default(), floor: None, cap: None };
+        let (is_hedge, flags) = (self.awaited().is_some(), OperationFlags::default());
+        let mut plan = Plan { replica, has_feature, is_hedge, flags, floor: None, cap: None };
         if self.class.work == Work::LinearizableWrite {
             self.take_ids(hedger, now);
-            let is_repeated =
-                self.awaited().is_some() || self.entries.open().any(Entry::is_uncertain);
+            let is_repeated = is_hedge || self.entries.open().any(Entry::is_uncertain);
             plan.flags = (plan.flags)
                 .with_if(has_feature && is_repeated, OperationFlags::REPEATED)
                 .with_if(has_feature && is_substitute, OperationFlags::DIRECT);
@@ -222,6 +231,12 @@ impl<C: Connection> Call<C> {
     pub fn delay_nanos(&self) -> Option<u64> {
         self.watches_latency
             .then(|| doubled(self.delay_nanos, self.attempts.len().saturating_sub(1)))
+    }
+
+    /// Whether a healthy cluster may take this long for an attempt, as far as the client knows.
+    #[must_use]
+    pub fn may_take(&self, nanos: u64) -> bool {
+        nanos < self.delay_nanos
     }
 
     /// Whether another attempt would be safe now.
@@ -289,6 +304,12 @@ impl<C: Connection> Call<C> {
 }
 
 impl Plan {
+    /// The flags of the attempt's frames.
+    #[must_use]
+    pub fn frame_flags(&self) -> u8 {
+        if self.is_hedge { flag::HEDGED } else { 0 }
+    }
+
     fn apply<'a>(&self, entry: &Entry, mut operation: Operation<'a>) -> Operation<'a> {
         if let Operation::Put(Put { options, .. }) | Operation::Delete(Delete { options, .. }) =
             &mut operation
@@ -304,6 +325,19 @@ impl Plan {
         }
         operation
     }
+}
+
+/// The first write stands for a batch, or else the first read.
+fn class_of(operations: &[Operation<'_>], mode: Mode, size: usize) -> LatencyClass {
+    let leader = operations.iter().find(|it| write_options(it).is_some()).unwrap_or(&operations[0]);
+    let (work, level) = match leader {
+        Operation::Get(get) => (Work::Read, get.level),
+        Operation::Put(Put { options, .. }) | Operation::Delete(Delete { options, .. }) => {
+            let is_linearizable = mode == Mode::Linearizable;
+            (if is_linearizable { Work::LinearizableWrite } else { Work::Write }, options.level)
+        }
+    };
+    LatencyClass::new(leader.namespace(), work, level, size)
 }
 
 fn needs_all(operation: &Operation<'_>) -> bool {

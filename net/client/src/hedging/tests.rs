@@ -1,5 +1,6 @@
 //! Tests of single rules, on a client with three replicas whose replies the test provides.
 
+mod cost;
 mod races;
 
 use std::cell::Cell;
@@ -57,6 +58,12 @@ impl Driver {
         Driver { hedger, links: Default::default(), has_feature: [true; 3], now: Instant(0) }
     }
 
+    fn with_full_budget() -> Driver {
+        let mut driver = Driver::new();
+        driver.hedger.budget = BUDGET_MAX;
+        driver
+    }
+
     fn routes(&self) -> [Route; 3] {
         [0, 1, 2].map(|node| Route {
             replica: REPLICAS[node],
@@ -97,6 +104,7 @@ impl Driver {
             WriteOptions { condition, once, flags, ..WriteOptions::default() }
         };
         running.sent.push(match running.call.request(&plan, &running.request, &mut Vec::new()) {
+            Outgoing::Operation(Operation::Get(_)) => Vec::new(),
             Outgoing::Operation(operation) => vec![options(&operation)],
             Outgoing::Batch(operations) => operations.iter().map(options).collect(),
             _ => unreachable!(),
@@ -190,15 +198,18 @@ fn delay_follows_its_class_and_survives_a_pause() {
         running.call.delay_nanos().unwrap()
     };
     assert_eq!(delay_before(Mode::Lww, 3 * MS), 20 * MS);
+    assert_eq!(delay_before(Mode::Lww, 3 * MS), 15 * MS);
+    (0..32).for_each(|_| _ = delay_before(Mode::Lww, 3 * MS));
     assert_eq!(delay_before(Mode::Lww, 900 * MS), 6 * MS);
     assert!((7 * MS..8 * MS).contains(&delay_before(Mode::Lww, MS)));
     assert_eq!(delay_before(Mode::Linearizable, MS / 10), 20 * MS);
+    (0..8).for_each(|_| _ = delay_before(Mode::Linearizable, MS / 10));
     assert_eq!(delay_before(Mode::Linearizable, MS / 10), 2 * MS);
 }
 
 #[test]
 fn hedges_follow_the_map_with_doubling_delays_and_one_idempotency_key() {
-    let mut driver = Driver::new();
+    let mut driver = Driver::with_full_budget();
     let running = &mut driver.put(Mode::Linearizable, Condition::Always);
     for (step, ms) in [(Step::Send(1), 20), (Step::Send(2), 60), (Step::Wait, 140)] {
         assert_eq!((driver.wake(running), driver.now), (step, Instant(ms * MS)));
@@ -218,8 +229,9 @@ fn budget_limits_hedges_unless_only_one_node_is_silent() {
         driver.links[..silent].iter().for_each(|it| it.silent_since.set(Some(Instant(0))));
         calls.iter_mut().map(|it| driver.wake(it)).filter(|it| *it != Step::Wait).count()
     };
-    assert_eq!([1, 3].map(|silent| hedges(&mut Driver::new(), silent)), [30, 10]);
-    let mut driver = Driver::new();
+    assert_eq!([1, 3].map(|silent| hedges(&mut Driver::new(), silent)), [30, 0]);
+    assert_eq!([1, 3].map(|silent| hedges(&mut Driver::with_full_budget(), silent)), [30, 10]);
+    let mut driver = Driver::with_full_budget();
     assert_eq!(hedges(&mut driver, 0), 10);
     for _ in 0..149 {
         let running = &mut driver.put(Mode::Lww, Condition::Always);
@@ -231,7 +243,7 @@ fn budget_limits_hedges_unless_only_one_node_is_silent() {
 #[test]
 fn stuck_attempts_leave_a_stalled_shard_freely_but_a_moving_queue_with_the_reserve() {
     for (is_moving, expected) in [(false, [10, 0, 0, 26]), (true, [10, 0, 0, 10])] {
-        let mut driver = Driver::new();
+        let mut driver = Driver::with_full_budget();
         let mut calls: Vec<_> = (0..40).map(|_| driver.put(Mode::Lww, Condition::Always)).collect();
         let hedges = [20, 40, 60, 80].map(|ms| {
             driver.now = Instant(ms * MS);
@@ -248,7 +260,7 @@ fn stuck_attempts_leave_a_stalled_shard_freely_but_a_moving_queue_with_the_reser
 #[test]
 fn slow_shard_is_avoided_until_eight_durations_after_its_reply() {
     for (ended_ms, back_ms) in [(50, 450), (7_000, 9_000)] {
-        let mut driver = Driver::new();
+        let mut driver = Driver::with_full_budget();
         let running = &mut driver.put(Mode::Linearizable, Condition::Always);
         driver.wake(running);
         driver.reply(running, 1, ok());
@@ -280,7 +292,7 @@ fn unsafe_or_useless_hedges_are_not_sent() {
         (Mode::Lww, &[plain], [false, true, true]),
         (Mode::Lww, &[plain], [true, false, false]),
     ] {
-        let mut driver = Driver { has_feature, ..Driver::new() };
+        let mut driver = Driver { has_feature, ..Driver::with_full_budget() };
         let running = &mut driver.begin(mode, Outgoing::Batch(operations));
         while driver.wake(running) != Step::Done {}
         assert_eq!(running.nodes, [0], "{mode:?} {operations:?}");

@@ -15,6 +15,7 @@ use super::{
     Attempts, Event, InFlightAttempt, LAGGING, LOST, RequestSpec, TIMED_OUT, error_of, too_big,
 };
 use crate::client::choice::Need;
+use crate::client::health::Kind;
 use crate::client::link::{Ended, Link, Outcome};
 use crate::client::metrics::request_span;
 use crate::client::nodes::Chosen;
@@ -223,7 +224,12 @@ impl HedgedRequest<'_> {
     fn send(&mut self, plan: Plan, chosen: &Chosen) -> std::result::Result<(), Unsent> {
         let mut buffer = Vec::new();
         let request = &self.call.request(&plan, self.spec.request, &mut buffer);
-        let mut flight = self.client.send(&RequestSpec { request, ..*self.spec }, chosen)?;
+        let mut flight =
+            self.client.send(&RequestSpec { request, ..*self.spec }, chosen, plan.frame_flags())?;
+        if self.call.may_take(chosen.bound) {
+            // The bound follows all requests to the node, and most of them may be faster than this one.
+            flight.kind = Kind::Long;
+        }
         flight.number =
             self.call.note_sent(plan, Arc::downgrade(&chosen.link), flight.id, flight.sent);
         if flight.number == 0 {
@@ -237,7 +243,7 @@ impl HedgedRequest<'_> {
     /// Leaves nodes that are down. Unlike a hedge, this attempt may go to any node, at any consistency level.
     fn fail_over(&mut self) {
         let (pool, now) = (&self.client.pool, self.now());
-        if !self.client.are_all_overdue(self.spec, &mut self.tries, now) || !self.call.may_send() {
+        if !self.client.are_all_overdue(&mut self.tries, now) || !self.call.may_send() {
             return;
         }
         let tried: Vec<OriginId> = self.call.tried().collect();

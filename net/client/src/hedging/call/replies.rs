@@ -5,11 +5,13 @@
 use annulus_model::{Instant, OriginId, Timestamp};
 use annulus_wire::deadline::ARRIVED_LATE;
 use annulus_wire::fields::OperationFlags;
+use annulus_wire::frame::FRAME_BODY_MAX;
 use annulus_wire::hello::Mode;
 use annulus_wire::response::{BatchResults, Failure, decode_batch, decode_failure, decode_write};
 use annulus_wire::status::{Class, Status};
 
-use super::{Call, Urgency};
+use super::{Attempt, Call, Urgency};
+use crate::hedging::delay::Sample;
 use crate::hedging::entry::{Body, Entries, Entry, EntryResult, Protection};
 use crate::hedging::{Answer, Connection, Hedger, MS};
 
@@ -84,8 +86,8 @@ impl<C: Connection> Call<C> {
         }
         let Some(winner) = self.winner() else { return };
         hedger.earn();
+        hedger.delays.record(self.class, self.sample(winner, now));
         if self.watches_latency {
-            hedger.delays.record(self.class, now.nanos_since(self.attempts[winner].sent.at));
             for loser in self.attempts[..winner].iter().filter(|it| it.reply.is_none()) {
                 hedger.slow.strand(loser.plan.replica, &loser.sent);
             }
@@ -249,6 +251,22 @@ impl<C: Connection> Call<C> {
         } else if !is_superseded && attempt.plan.has_feature {
             self.urgency = self.urgency.or(findings.urgency);
         }
+    }
+
+    /// A late call's hedge was needless if the attempt before it was answered too, or if the reply is large.
+    fn sample(&self, winner: usize, now: Instant) -> Sample {
+        let Attempt { sent, reply, .. } = &self.attempts[winner];
+        let (nanos, reply_size) =
+            (now.nanos_since(sent.at), reply.as_ref().map_or(0, |it| it.body.len()));
+        let is_answered = |it: &Attempt<C>| {
+            it.reply.as_ref().is_some_and(|it| it.status.class() == Class::Answered)
+        };
+        let was_needless = nanos >= self.delay_nanos
+            && self.attempts.iter().any(|it| it.plan.is_hedge)
+            && (reply_size > FRAME_BODY_MAX
+                || self.attempts.iter().any(|it| !it.plan.is_hedge && is_answered(it)));
+        let bytes = (self.size + reply_size) as u64;
+        Sample { nanos, bytes, short_delay_nanos: was_needless.then_some(self.delay_nanos) }
     }
 
     /// The last attempt that has answered an entry.

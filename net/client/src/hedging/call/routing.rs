@@ -92,7 +92,7 @@ impl<C: Connection> Call<C> {
         self.wake_at = self.delay_nanos().map(|delay| now.after_nanos(delay));
         self.strand_late_attempts(hedger, now);
         let is_fit = |it: &Route| {
-            (it.has_feature || self.class.work == Work::Read)
+            (it.has_feature || matches!(self.class.work, Work::Read | Work::Page))
                 && self.is_vacant(it)
                 && self.attempts_at(it).all(|it| it.retry_at <= now)
         };

@@ -70,7 +70,7 @@ fn race(
     condition: Condition,
     mut execute: impl FnMut(&mut Rng, &WriteOptions<'_>, Instant) -> Answer,
 ) -> (Driver, Answer) {
-    let (rng, mut driver) = (&mut Rng(seed), Driver::new());
+    let (rng, mut driver) = (&mut Rng(seed), Driver::with_full_budget());
     let (is_batch, operations) =
         (rng.below(2) == 0, [put(b"k", WriteOptions { condition, ..Default::default() })]);
     let request =

@@ -43,6 +43,7 @@ use crate::metadata::member_commands::{ADOPT, STOPPING};
 use crate::metadata::namespaces::Mode;
 use crate::metadata::upgrade::Feature;
 use crate::peers::PeerEvent;
+use crate::peers::links::Lane;
 use crate::timeouts::{CLOCK_REPORT_NANOS, LONG_PAUSE_NANOS_MIN, NOTICE_NANOS, SWEEP_NANOS};
 
 /// A node's reply: status and body.
@@ -231,7 +232,7 @@ impl Forwards {
             return Err(origin);
         }
         let sibling = (opcode == Opcode::Put).then(|| sibling_key(cx, &request.body)).flatten();
-        let watch = self.lateness.watch(cx, route.node, &request);
+        let watch = self.lateness.watch(cx, route, &request);
         let timing = (is_write(opcode) && cx.schema.has(Feature::TimedForwards)).then(|| {
             let clock = self.clocks.get(&route.node).copied().unwrap_or_default();
             let is_recent = |at| now.nanos_since(at) < CLOCK_REPORT_NANOS;
@@ -374,6 +375,7 @@ impl Forwards {
             return;
         };
         self.clocks.entry(to.route.node).or_default().observe(to.sent, report.clock, cx.now);
+        self.lateness.note_round_trip(to.route.node, cx.now.nanos_since(to.sent));
         let refused = report.is_late.then(|| self.requests.remove(id)).flatten();
         let Some(Forwarded { mut origin, deadline, mut to }) = refused else { return };
         if let Some(request) = to.untimed.take()
@@ -544,6 +546,17 @@ impl Forwards {
             clients.answer(cx, origin, &Answer::Failure(failure));
         }
         any
+    }
+}
+
+/// Requests a reply that needs no disk.
+#[cold]
+pub(crate) fn ping<D: Disk, R: Runtime>(cx: &mut Context<D, R>, route: Route) {
+    let (id, opcode) = (cx.network.next_id(), Opcode::Ping.request());
+    let message =
+        PeerMessage::Forward { id, deadline_us: 0, opcode, hops: FORWARD_HOPS_MAX, body: &[] };
+    if let Some(to) = cx.network.peer_shard(route.node, route.partition) {
+        cx.network.post(to, Lane::Foreground, &message);
     }
 }
 

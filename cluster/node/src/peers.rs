@@ -82,6 +82,8 @@ pub(crate) struct PeerTable {
     pub(crate) lacks: Abilities,
     /// Whether any row has a `split_due`.
     is_splitting: bool,
+    /// Whether any member is in another data centre.
+    pub(crate) has_far: bool,
     /// The average of linearizable reads.
     read_nanos: u64,
     /// For how long this shard has waited for replies without a message from any node.
@@ -109,6 +111,7 @@ impl PeerTable {
             self.update_reach(node);
             self.health.set_far(node, !topology.is_near(node));
         }
+        self.has_far = topology.nodes().iter().any(|it| self.health.is_far(it.id));
     }
 
     pub(crate) fn note(&mut self, now: Instant, node: NodeId, event: PeerEvent) {

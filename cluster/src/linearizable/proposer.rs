@@ -51,6 +51,9 @@ const PAUSE_NANOS_MAX: u64 = 100_000_000;
 /// Added to that pause if the key was reserved for this proposer, so that the other one can complete its round. Each write of
 /// a busy key begins with the shortest pause, and would otherwise always win.
 const YIELD_NANOS: u64 = 8_000_000;
+/// The least pause of a [yielding](KeyOp::set_yielding) proposer from its second conflict on. It is about two round trips
+/// between data centres, in which the other proposer completes its operation.
+const DISTANT_YIELD_NANOS: u64 = 100_000_000;
 /// How long to wait for the remaining replicas when the replies differ, or one of them has promised a
 /// greater ballot, in nanoseconds.
 const STRAGGLER_WAIT_NANOS: u64 = 2_000_000;
@@ -202,6 +205,7 @@ pub struct KeyOp {
     expiring: Expiring,
     /// Another attempt of the write may still run.
     is_repeated: bool,
+    is_yielding: bool,
     fencing: Fencing,
     /// When it stops waiting for a silent replica to accept a proposal that another one has refused.
     overruled_at: Option<Instant>,
@@ -281,6 +285,7 @@ impl KeyOp {
             chosen_at: None,
             expiring: Expiring::No,
             is_repeated: false,
+            is_yielding: false,
             fencing: Fencing::No,
             overruled_at: None,
             rng: Rng::new(seed),
@@ -338,6 +343,13 @@ impl KeyOp {
     #[must_use]
     pub fn is_repeated(&self) -> bool {
         self.is_repeated
+    }
+
+    /// Declares that its rounds cross between data centres, and that another replica is the key's usual proposer.
+    #[doc(hidden)]
+    #[inline]
+    pub fn set_yielding(&mut self, is_yielding: bool) {
+        self.is_yielding = is_yielding;
     }
 
     /// The number whose [refusal](super::value::with_refusal) [`Step::ProposeSame`] must store, if any.
@@ -828,7 +840,12 @@ impl KeyOp {
         let most = (PAUSE_NANOS << self.conflicts.min(10)).min(PAUSE_NANOS_MAX);
         self.conflicts += 1;
         let least = if std::mem::take(&mut self.was_reserved) { YIELD_NANOS } else { 0 };
-        let nanos = least + self.rng.up_to(most);
+        let mut nanos = least + self.rng.up_to(most);
+        // The first conflict may be one with the promise of a proposer that has stopped.
+        if self.is_yielding && self.conflicts > 1 {
+            nanos += DISTANT_YIELD_NANOS
+                + self.rng.up_to(DISTANT_YIELD_NANOS * u64::from(self.conflicts.min(4)));
+        }
         self.phase = Phase::Pausing(moment.now.after_nanos(nanos));
     }
 

@@ -5,6 +5,7 @@
 
 use std::rc::Rc;
 
+use annulus_cluster::NodeId;
 use annulus_cluster::linearizable::once::COPIES_US;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
@@ -35,6 +36,16 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         if self.may_hedge() {
             Rc::make_mut(&mut self.server_info).welcome.features |= FEATURE_HEDGE;
         }
+    }
+
+    /// Whether a linearizable request of this node waits for another data centre, which contains the first of these
+    /// replicas or a part of every majority. Two proposers then overrule each other for many round trips.
+    #[inline]
+    pub(crate) fn is_consensus_distant(&self, replicas: &[NodeId]) -> bool {
+        let is_far = |node: &NodeId| self.health().is_far(*node);
+        replicas.first().filter(|_| self.network.peers.has_far).is_some_and(|first| {
+            is_far(first) || 2 * replicas.iter().filter(|it| is_far(it)).count() >= replicas.len()
+        })
     }
 
     /// A truncation has given a namespace this ID.

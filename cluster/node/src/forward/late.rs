@@ -1,7 +1,12 @@
 //! Finds the forwarded requests that are late. Their node is then avoided, and a repeatable request becomes a [`Race`],
 //! which `requests/hedge.rs` runs. The attempt that loses stays here, and keeps its node avoided until it is answered.
 //!
+//! A linearizable request that waits for another data centre is *distant*. Its latency varies by whole round trips, and a
+//! second proposer would overrule the first. Its node is therefore late only if it also ignores a ping.
+//!
 //! Invariant: only the node that has the client hedges, and only a read or a linearizable write with an idempotency key.
+
+use std::collections::BTreeMap;
 
 use ahash::AHashSet;
 use annulus_cluster::NodeId;
@@ -16,7 +21,7 @@ use annulus_net::wire::operation::{Delete, Operation, Put};
 use annulus_net::wire::status::{Class, Status};
 use futures_channel::oneshot;
 
-use super::{Destination, ForwardRequest, Forwards, PeerReply, PendingReply};
+use super::{Destination, ForwardRequest, Forwards, PeerReply, PendingReply, Route, ping};
 use crate::context::Context;
 use crate::delivery::answer::Origin;
 use crate::delivery::forwarded::Forwarded;
@@ -24,15 +29,22 @@ use crate::delivery::mesh::EXTENSION_WRITE;
 use crate::health::abilities::TIMELY;
 use crate::metadata::namespaces::Mode;
 use crate::peers::hedge_delay::HedgeDelay;
-use crate::timeouts::{HEDGE_NANOS_MIN, PAGE_WAIT_NANOS};
+use crate::timeouts::{
+    DISTANT_HEDGE_NANOS, HEDGE_NANOS_MAX, HEDGE_NANOS_MIN, PAGE_WAIT_NANOS, ROUND_TRIP_NANOS_MAX,
+    TRANSMIT_NANOS_PER_BYTE,
+};
 
 /// Answered requests that pay for one hedge, and the most hedges that can be saved.
 const REQUESTS_PER_HEDGE: u32 = 50;
 const HEDGES_SAVED_MAX: u32 = 10;
-/// A larger request takes its time to transmit, and is not watched.
+/// A larger request takes its time to transmit, and is watched only if it is distant.
 const WATCHED_BYTES_MAX: usize = 256 << 10;
 /// A request that cannot be repeated makes a node that sends other messages late after this many hedge delays.
 const UNREPEATABLE_DELAYS: u64 = 4;
+/// A distant request is hedged after this many hedge delays even if its node answers pings, as with a stalled disk.
+const DISTANT_DELAYS: u64 = 2;
+/// A busy node can take this long for a ping. A mistake costs more than the wait.
+const PING_JITTER_NANOS: u64 = SILENT_NANOS / 2;
 const NEVER: Instant = Instant(u64::MAX);
 
 /// Requests with a similar latency.
@@ -42,6 +54,18 @@ pub(crate) enum LatencyClass {
     Page,
     Write,
     Change,
+    DistantGet,
+    DistantWrite,
+}
+
+impl LatencyClass {
+    fn is_distant(self) -> bool {
+        matches!(self, LatencyClass::DistantGet | LatencyClass::DistantWrite)
+    }
+
+    fn first_delay_nanos(self) -> u64 {
+        if self.is_distant() { DISTANT_HEDGE_NANOS } else { HEDGE_NANOS_MAX }
+    }
 }
 
 /// The part of a forwarded request that this module keeps.
@@ -54,9 +78,27 @@ pub(super) struct Watch {
     repeatable: Option<Vec<u8>>,
     written: Option<Token>,
     is_raced: bool,
+    /// When the node of a distant request was last pinged.
+    pinged: Option<Instant>,
 }
 
 impl Watch {
+    /// Whether the node has sent nothing since the last ping. Otherwise pings it if it has been quiet for `nanos`.
+    fn probe<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        to: Route,
+        nanos: u64,
+    ) -> bool {
+        let unheard_nanos = cx.network.peers.unheard_nanos(cx.now, to.node);
+        let is_silent = self.pinged.is_some_and(|at| unheard_nanos > cx.now.nanos_since(at));
+        if !is_silent && unheard_nanos >= nanos {
+            ping(cx, to);
+            self.pinged = Some(cx.now);
+        }
+        is_silent
+    }
+
     pub(super) fn is_raced(&self) -> bool {
         self.is_raced
     }
@@ -94,7 +136,9 @@ pub(crate) struct RaceAttempt {
 /// The latencies of a shard's forwarded requests, and its races.
 #[derive(Debug, Default)]
 pub(crate) struct Lateness {
-    delays: [HedgeDelay; 4],
+    delays: [HedgeDelay; 6],
+    /// Of the nodes that have reported their clocks, in nanoseconds.
+    round_trips: BTreeMap<NodeId, u64>,
     /// The part of the budget that is used, in requests.
     spent: u32,
     pub(crate) next_check: Instant,
@@ -118,7 +162,21 @@ pub(crate) fn is_fault(status: Status) -> bool {
 
 impl Lateness {
     pub(crate) fn delay_nanos(&self, class: LatencyClass) -> u64 {
-        self.delays[class as usize].nanos()
+        self.delays[class as usize].nanos_or(class.first_delay_nanos())
+    }
+
+    /// A sample can include a pause of either node, so it raises the estimate only by a quarter.
+    pub(super) fn note_round_trip(&mut self, node: NodeId, nanos: u64) {
+        let known = self.round_trips.entry(node).or_insert(ROUND_TRIP_NANOS_MAX);
+        *known = nanos.min(*known + *known / 4 + HEDGE_NANOS_MIN).min(ROUND_TRIP_NANOS_MAX);
+    }
+
+    /// The time within which a running node answers a ping.
+    fn ping_nanos<D: Disk, R: Runtime>(&self, cx: &Context<D, R>, node: NodeId) -> u64 {
+        if !cx.health().is_far(node) {
+            return PING_JITTER_NANOS;
+        }
+        PING_JITTER_NANOS + self.round_trips.get(&node).unwrap_or(&ROUND_TRIP_NANOS_MAX) / 4 * 5
     }
 
     /// A request is being sent to a node.
@@ -126,32 +184,47 @@ impl Lateness {
     pub(super) fn watch<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        node: NodeId,
+        Route { node, partition }: Route,
         request: &ForwardRequest,
     ) -> Watch {
+        let is_distant = || {
+            cx.is_consensus_distant(cx.network.topology.replicas(partition))
+                && is_linearizable(cx, &request.body)
+        };
         let class = match request.opcode {
+            Opcode::Get if is_distant() => LatencyClass::DistantGet,
             Opcode::Get => LatencyClass::Get,
             Opcode::Scan => LatencyClass::Page,
+            Opcode::Put | Opcode::Delete if is_distant() => LatencyClass::DistantWrite,
             Opcode::Put | Opcode::Delete => LatencyClass::Write,
             EXTENSION_WRITE => LatencyClass::Change,
             _ => return Watch::default(),
         };
         let is_first = request.hops == 0 && cx.may_hedge();
-        let written = (is_first && class == LatencyClass::Write)
+        let written = (is_first && matches!(request.opcode, Opcode::Put | Opcode::Delete))
             .then(|| repeatable_key(cx, &request.body))
             .flatten();
         self.written.extend(written);
-        let is_read = matches!(class, LatencyClass::Get | LatencyClass::Page);
-        let is_small = request.body.len() <= WATCHED_BYTES_MAX;
-        let repeatable = (is_small && ((is_first && is_read) || written.is_some())).then(|| {
+        let is_read = matches!(request.opcode, Opcode::Get | Opcode::Scan);
+        let is_distant_write = class == LatencyClass::DistantWrite;
+        let is_timed = request.body.len() <= WATCHED_BYTES_MAX || is_distant_write;
+        let repeatable = (is_timed && ((is_first && is_read) || written.is_some())).then(|| {
             let mut copy = cx.network.buffers.take();
             copy.extend_from_slice(&request.body);
             copy
         });
-        let due = cx.now.after_nanos(self.delay_nanos(class));
+        let due = cx.now.after_nanos(match class.is_distant() {
+            true => self.ping_nanos(cx, node) + request.body.len() as u64 * TRANSMIT_NANOS_PER_BYTE,
+            false => self.delay_nanos(class),
+        });
         self.next_check = self.next_check.min(due);
-        let class = (is_small && !cx.health().is_far(node)).then_some(class);
-        Watch { class, due, repeatable, written, is_raced: false }
+        // A read that has left its data centre can race only with this node's own replica.
+        let topology = &cx.network.topology;
+        let has_rival = !cx.health().is_far(node)
+            || is_distant_write
+            || (class.is_distant() && topology.replicas(partition).contains(&topology.own()));
+        let class = (is_timed && has_rival).then_some(class);
+        Watch { class, due, repeatable, written, is_raced: false, pinged: None }
     }
 
     /// A request has ended with this status. Returns where its answer goes, which is a race after a fault.
@@ -171,7 +244,8 @@ impl Lateness {
             && status.class() == Class::Answered
             && !is_abandoned(&origin)
         {
-            self.delays[class as usize].add(cx.now.nanos_since(to.sent));
+            let nanos = cx.now.nanos_since(to.sent);
+            self.delays[class as usize].add_or(nanos, class.first_delay_nanos());
             self.spent = self.spent.saturating_sub(1);
         }
         if let Some(copy) = to.watch.repeatable.take() {
@@ -235,18 +309,24 @@ impl Forwards {
                 let is_stuck = to.read.is_none()
                     && to.watch.repeatable.is_none()
                     && age >= UNREPEATABLE_DELAYS * delay;
-                if is_stuck
-                    || is_abandoned(origin)
-                    || cx.network.peers.unheard_nanos(now, node) >= delay
-                {
+                let (is_silent, is_overdue, pause) = if class.is_distant() {
+                    let pause = lateness.ping_nanos(cx, node);
+                    let is_silent = to.watch.probe(cx, to.route, pause);
+                    (is_silent, is_silent || age >= DISTANT_DELAYS * delay, pause)
+                } else {
+                    let is_silent = cx.network.peers.unheard_nanos(now, node) >= delay;
+                    (is_silent, true, age.min(SILENT_NANOS))
+                };
+                if is_stuck || is_silent || is_abandoned(origin) {
                     cx.health_mut().note_late(now, node, age);
                 }
-                if to.watch.repeatable.is_some()
+                if is_overdue
+                    && to.watch.repeatable.is_some()
                     && (!cx.can(node, TIMELY, None) || lateness.pay_for_hedge())
                 {
                     lateness.begin_race(origin, *deadline, to);
                 }
-                to.watch.due = now.after_nanos(age.min(SILENT_NANOS));
+                to.watch.due = now.after_nanos(pause);
             }
             next = next.min(to.watch.due);
         }
@@ -254,11 +334,17 @@ impl Forwards {
     }
 }
 
+/// For an encoded get or write.
+fn is_linearizable<D: Disk, R: Runtime>(cx: &Context<D, R>, body: &[u8]) -> bool {
+    let namespace = Reader::new(body).u32().ok().and_then(|id| cx.schema.resolve(NamespaceId(id)));
+    namespace.is_some_and(|it| it.mode == Mode::Linearizable)
+}
+
 /// The token of an encoded write, if a second attempt is harmless.
 fn repeatable_key<D: Disk, R: Runtime>(cx: &Context<D, R>, body: &[u8]) -> Option<Token> {
-    cx.schema
-        .resolve(NamespaceId(Reader::new(body).u32().ok()?))
-        .filter(|it| it.mode == Mode::Linearizable)?;
+    if !is_linearizable(cx, body) {
+        return None;
+    }
     let (Operation::Put(Put { token, options, .. })
     | Operation::Delete(Delete { token, options, .. })) =
         Operation::decode_body(body, &cx.server_info.decode_context()).ok()?

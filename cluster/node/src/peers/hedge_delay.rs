@@ -17,8 +17,14 @@ pub(crate) struct HedgeDelay {
 impl HedgeDelay {
     #[inline]
     pub(crate) fn nanos(self) -> u64 {
+        self.nanos_or(HEDGE_NANOS_MAX)
+    }
+
+    /// The same, with `first_nanos` before the first sample.
+    #[inline]
+    pub(crate) fn nanos_or(self, first_nanos: u64) -> u64 {
         if self.mean == 0 {
-            HEDGE_NANOS_MAX
+            first_nanos
         } else {
             (2 * self.mean + 4 * self.deviation).max(HEDGE_NANOS_MIN)
         }
@@ -26,7 +32,13 @@ impl HedgeDelay {
 
     #[inline]
     pub(crate) fn add(&mut self, nanos: u64) {
-        let nanos = nanos.min(2 * self.nanos()).max(1);
+        self.add_or(nanos, HEDGE_NANOS_MAX);
+    }
+
+    /// The same for an estimate that is read with [`HedgeDelay::nanos_or`].
+    #[inline]
+    pub(crate) fn add_or(&mut self, nanos: u64, first_nanos: u64) {
+        let nanos = nanos.min(2 * self.nanos_or(first_nanos)).max(1);
         let mean = if self.mean == 0 { nanos } else { self.mean };
         self.deviation = (self.deviation * (SAMPLES - 1) + nanos.abs_diff(mean)) / SAMPLES;
         self.mean = (mean * (SAMPLES - 1) + nanos) / SAMPLES;

@@ -3,15 +3,13 @@
 //! Invariant: only the time in which the shard runs counts, so a pause of the process is taken for neither fault.
 
 use annulus_cluster::NodeId;
-use annulus_cluster::message::{FORWARD_HOPS_MAX, PeerMessage};
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::frame::Opcode;
 
 use crate::context::Context;
-use crate::peers::links::Lane;
+use crate::forward::{self, Route};
 use crate::timeouts::{LOG_LATE_NANOS_MIN, PING_NANOS, SWEEP_NANOS};
 
 /// Most nodes that are sent a ping at a time.
@@ -74,17 +72,12 @@ impl OwnFaults {
     }
 }
 
-/// Requests replies that need no disk.
+/// Pings the nodes that have sent a message last.
 #[cold]
 fn ping<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
-    let (id, opcode) = (cx.network.next_id(), Opcode::Ping.request());
-    let message =
-        PeerMessage::Forward { id, deadline_us: 0, opcode, hops: FORWARD_HOPS_MAX, body: &[] };
     let mut nodes: Vec<NodeId> = cx.network.peers.linked().collect();
     nodes.sort_by_key(|it| cx.network.peers.unheard_nanos(cx.now, *it));
     for node in nodes.into_iter().take(PINGED_MAX) {
-        if let Some(to) = cx.network.peer_shard(node, cx.map.first_partition()) {
-            cx.network.post(to, Lane::Foreground, &message);
-        }
+        forward::ping(cx, Route { node, partition: cx.map.first_partition() });
     }
 }

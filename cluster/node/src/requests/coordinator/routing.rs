@@ -48,6 +48,7 @@ pub(super) fn plan_request<D: Disk, R: Runtime>(
         // Its driver has passed over the earlier replicas.
         (Mode::Linearizable, _)
             if is_direct(request)
+                && !keeps_proposer(cx, placed)
                 && proposer_silence_nanos(cx, placed).is_none_or(|it| it >= HEDGE_NANOS_MIN) =>
         {
             Routing::LinearizableGet
@@ -130,6 +131,14 @@ fn intact_replica<D: Disk, R: Runtime>(
 #[inline]
 fn is_direct(request: &Request<'_>) -> bool {
     matches!(request, Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) if options.flags.has(OperationFlags::DIRECT))
+}
+
+/// Whether a repeatable write goes to the key's usual proposer although its driver has passed over that replica. A driver
+/// cannot tell a distant majority from a silent proposer. `forward/late.rs` can, and then runs the write elsewhere.
+#[inline]
+fn keeps_proposer<D: Disk, R: Runtime>(cx: &Context<D, R>, placed: &PlacedRequest<'_>) -> bool {
+    matches!(placed.request, Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) if options.once.is_some())
+        && cx.is_consensus_distant(placed.replicas)
 }
 
 /// For an ADD: the time since the last message of the key's first replica, if that is another node and connected. Jitter makes

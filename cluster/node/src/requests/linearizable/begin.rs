@@ -196,6 +196,10 @@ impl Paxos {
         let starts_ttl = begun.write.is_some_and(|it| it.expiry.ttl_ms > 0);
         operation.machine.set_clock_use(ClockUse { starts_ttl, is_derived: derived.is_some() });
         operation.machine.set_repeated(flags.has(OperationFlags::REPEATED));
+        let replicas = topology.replicas(partition);
+        operation
+            .machine
+            .set_yielding(replicas.first() != Some(&own) && cx.is_consensus_distant(replicas));
         operation.has_spares = targets.is_some();
         let leader = match &targets {
             &Some((ref others, hedge_at)) if let [other] = others[..] => {

@@ -9,6 +9,7 @@
 //! Invariant: only an operation that has ended as not started is passed on. A connection has one unanswered write per
 //! linearizable key, so this changes no order.
 
+use annulus_cluster::NodeId;
 use annulus_cluster::linearizable::{Expect, Goal};
 use annulus_cluster::message::FORWARD_HOPS_MAX;
 use annulus_engine::disk::Disk;
@@ -34,7 +35,8 @@ use crate::timeouts::{LOG_LATE_NANOS_MIN, LONG_PAUSE_NANOS_MIN, STALLED_NANOS, S
 
 impl Paxos {
     /// Forwards a read whose replicas disagree to the replica that keeps writing its key, where the next round answers it.
-    /// Here it would need a ballot, and the two would overrule each other. Returns whether it was forwarded.
+    /// Here it would need a ballot, and the two would overrule each other. Across data centres, that is always the
+    /// key's usual proposer. Returns whether the read was forwarded.
     #[inline]
     pub(super) fn pass_to_writer<D: Disk, R: Runtime>(
         &mut self,
@@ -48,15 +50,16 @@ impl Paxos {
         }
         let (token, needed) =
             (operation.token, STORES_PROMPTLY | TAKES_FORWARDS | ANSWERS | TIMELY);
-        let writer = self.promises.borrow().reserved_for(token, Timestamp::new(cx.wall, 0));
-        let Some(node) = writer.filter(|it| {
-            *it != operation.own
-                && cx.network.topology.is_near(*it)
-                && cx.can(*it, needed, Some(token))
-        }) else {
-            return false;
-        };
         let partition = token.partition(cx.map.partition_bits());
+        let (own, replicas) = (operation.own, cx.network.topology.replicas(partition));
+        let is_able = |node: &NodeId| *node == own || cx.can(*node, needed, Some(token));
+        let writer = if cx.is_consensus_distant(replicas) {
+            replicas.iter().copied().find(is_able)
+        } else {
+            let writer = self.promises.borrow().reserved_for(token, Timestamp::new(cx.wall, 0));
+            writer.filter(|it| cx.network.topology.is_near(*it) && is_able(it))
+        };
+        let Some(node) = writer.filter(|it| *it != own) else { return false };
         forward(cx, forwards, operation, Route { node, partition }, 0);
         if operation.origin.is_none() {
             operation.drive(|machine, out| machine.withdraw(out));

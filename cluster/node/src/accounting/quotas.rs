@@ -5,6 +5,9 @@
 //! (`frontend/entry.rs`), and charges the size of a read's response when that is known. `sizes.rs` estimates the stored
 //! bytes.
 //!
+//! The first attempt of a call has paid for its hedges. Any client can mark a request as a hedge, so hedges use a small
+//! account of their own, and are charged like other requests while that account is in debt.
+//!
 //! A storage quota has two limits: one for live data, and one for the tombstones that a change feed keeps
 //! (`requests/admission/admit.rs`). Together they bound the disk space of the namespace.
 //!
@@ -38,6 +41,11 @@ const FILTER_SIZE: usize = 1024;
 const TOMBSTONE_FACTOR: u64 = 2;
 /// The least limit on tombstones, in bytes.
 const TOMBSTONE_LIMIT_MIN: u64 = 1 << 20;
+
+/// The account for hedges has this fraction of a namespace's rates.
+const HEDGE_RATE_DIVISOR: u64 = 10;
+/// Set in the number of such an account.
+const HEDGE_NUMBER_BIT: u16 = 1 << 15;
 
 /// The bytes of a namespace that count against its storage quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -89,6 +97,8 @@ pub(crate) struct Account {
     numbers: Cell<QuotaNumbers>,
     /// For the request rate, the byte rate, the live bytes and the tombstones.
     messages: [String; 4],
+    /// `None` if this is the account for hedges.
+    hedges: Option<Rc<Account>>,
 }
 
 impl Account {
@@ -100,6 +110,25 @@ impl Account {
         node: &NodeQuotas,
     ) -> Account {
         let usage = node.usage_of(first_id);
+        let share = Quota {
+            requests_per_second: quota.requests_per_second.div_ceil(HEDGE_RATE_DIVISOR),
+            bytes_per_second: quota.bytes_per_second.div_ceil(HEDGE_RATE_DIVISOR),
+            stored_bytes: 0,
+        };
+        let hedge_usage = Arc::clone(usage.hedges.get_or_init(Arc::default));
+        let hedges =
+            Account::with_usage(number | HEDGE_NUMBER_BIT, first_id, name, share, hedge_usage);
+        let own = Account::with_usage(number, first_id, name, quota, usage);
+        Account { hedges: Some(Rc::new(hedges)), ..own }
+    }
+
+    fn with_usage(
+        number: u16,
+        first_id: NamespaceId,
+        name: &str,
+        quota: Quota,
+        usage: Arc<SharedUsage>,
+    ) -> Account {
         let rate_message = |limit: String, flag: &str| {
             format!(
                 "rate limit exceeded: namespace `{name}` allows {limit} per second on each node; retry later, or \
@@ -131,7 +160,15 @@ impl Account {
             checked_at: Cell::default(),
             numbers: Cell::default(),
             messages,
+            hedges: None,
         }
+    }
+
+    /// The account to which a hedge is charged. It is this one if the quota may refuse the hedge.
+    #[cold]
+    pub(crate) fn for_hedge(self: Rc<Account>, now: Instant) -> Rc<Account> {
+        let is_clear = |it: &Account| it.debt(now).is_none() && !it.is_full();
+        self.hedges.clone().filter(|it| is_clear(&self) && is_clear(it)).unwrap_or(self)
     }
 
     /// Checks the rates, and the stored bytes if the request `grows` them.
@@ -284,9 +321,13 @@ impl Quotas {
     /// Charges the response to a read, unless the account's limits were removed in the meantime.
     #[cold]
     pub(crate) fn charge_response(&self, number: u16, size: usize) {
-        if let Some(account) = self.by_number.get(&number) {
-            account.charge_response(size);
-        }
+        let Some(account) = self.by_number.get(&(number & !HEDGE_NUMBER_BIT)) else { return };
+        account
+            .hedges
+            .as_ref()
+            .filter(|it| it.number == number)
+            .unwrap_or(account)
+            .charge_response(size);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -303,7 +344,7 @@ impl Quotas {
         let mut old: BTreeMap<NamespaceId, Rc<Account>> =
             self.by_number.values().map(|it| (it.first_id, Rc::clone(it))).collect();
         let used = std::mem::take(&mut self.by_number);
-        let mut unused = (1..=u16::MAX).filter(|number| !used.contains_key(number));
+        let mut unused = (1..HEDGE_NUMBER_BIT).filter(|number| !used.contains_key(number));
         let before = std::mem::take(&mut self.by_id);
         self.filter.fill(false);
         for (namespace, quota) in schema.quotas() {

@@ -12,7 +12,7 @@ use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::model::{NamespaceId, Timestamp};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{Condition, OnceId, TimestampBounds};
-use annulus_net::wire::hello::FEATURE_HEDGE;
+use annulus_net::wire::hello::{FEATURE_HEDGE, FEATURE_HEDGED};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
@@ -20,6 +20,7 @@ use crate::context::Context;
 use crate::context::local::ClientWrite;
 use crate::metadata::namespaces::Mode;
 use crate::metadata::upgrade::Feature;
+use crate::timeouts::DISTANT_HEDGE_NANOS;
 
 /// How far a client may advance the shard's clock. Other nodes must still accept its timestamps.
 const FLOOR_AHEAD_US_MAX: u64 = CLOCK_OFFSET_MAX_US / 4 * 3;
@@ -34,8 +35,15 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     /// Reports that to the clients that send HELLO from now on.
     pub(crate) fn offer_hedging(&mut self) {
         if self.may_hedge() {
-            Rc::make_mut(&mut self.server_info).welcome.features |= FEATURE_HEDGE;
+            Rc::make_mut(&mut self.server_info).welcome.features |= FEATURE_HEDGE | FEATURE_HEDGED;
         }
+    }
+
+    /// How long a driver should wait before it hedges a kind of request whose latency it does not know yet. A write can
+    /// wait for two syncs, and cross between data centres several times.
+    pub(crate) fn first_hedge_nanos(&self) -> u64 {
+        let distant_nanos = if self.network.peers.has_far { DISTANT_HEDGE_NANOS } else { 0 };
+        distant_nanos.max(2 * self.writes.delay.nanos_or(0))
     }
 
     /// Whether a linearizable request of this node waits for another data centre, which contains the first of these

@@ -33,6 +33,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             wire.drain(&mut Vec::new());
         }
         wire.set_node_ips(self.connections.node_ips.clone());
+        wire.set_hedge_delay_nanos(self.cx.first_hedge_nanos());
         let session = Session::new(wire, self.connections.budget.clone());
         self.connections.sessions.insert(connection, session);
         self.cx.metrics.borrow_mut().counters.connections_accepted += 1;

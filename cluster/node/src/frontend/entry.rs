@@ -17,8 +17,9 @@ use std::rc::Rc;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::runtime::Runtime;
-use annulus_net::server_connection::User;
-use annulus_net::wire::operation::Operation;
+use annulus_net::server_connection::{Replies, User};
+use annulus_net::wire::fields::OperationFlags;
+use annulus_net::wire::operation::{Delete, Operation, Put};
 use annulus_net::wire::response::{Failure, decode_failure};
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
@@ -88,6 +89,18 @@ pub(crate) fn account<D: Disk, R: Runtime>(
 ) -> Option<Rc<Account>> {
     let quotas = &cx.watched.quotas;
     if quotas.may_limit(namespace) { quotas.find(&cx.schema, namespace).cloned() } else { None }
+}
+
+/// The same for a native operation, which may be a hedge. The drivers of 0.5.0 mark only their linearizable writes.
+#[inline]
+pub(crate) fn operation_account<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    replies: &Replies<'_>,
+    operation: &Operation<'_>,
+) -> Option<Rc<Account>> {
+    let account = account(cx, operation.namespace())?;
+    let is_repeated = matches!(operation, Operation::Put(Put { options, .. }) | Operation::Delete(Delete { options, .. }) if options.flags.has(OperationFlags::REPEATED));
+    Some(if is_repeated || replies.is_hedged() { account.for_hedge(cx.now) } else { account })
 }
 
 /// Charges an admitted native request, unless its quota refuses it.

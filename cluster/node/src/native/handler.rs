@@ -22,7 +22,7 @@ use crate::delivery::answer::{ConnectionKey, Origin};
 use crate::frontend::BATCH_RESULT_BYTES_MAX;
 use crate::frontend::access::{Action, readable_namespaces};
 use crate::frontend::audit::{AuditedClient, Port};
-use crate::frontend::entry::{account, admit, authorize, charge, demand_of};
+use crate::frontend::entry::{account, admit, authorize, charge, demand_of, operation_account};
 use crate::native::RequestHandler;
 use crate::native::batch_quota::BatchQuota;
 use crate::native::connections::{BatchInProgress, BatchReads};
@@ -59,7 +59,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         if !replies.supports(operation.namespace()) {
             return replies.failure(ticket, &OLD_CLIENT.into());
         }
-        if let Some(account) = account(self.cx, operation.namespace()) {
+        if let Some(account) = operation_account(self.cx, replies, &operation) {
             if let Err(failure) = charge(self.cx, &account, demand_of(&operation)) {
                 return replies.failure(ticket, &failure);
             }
@@ -143,6 +143,8 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             return replies.failure(ticket, &OLD_CLIENT.into());
         }
         if let Some(account) = account(self.cx, scan.namespace) {
+            let account =
+                if replies.is_hedged() { account.for_hedge(self.cx.now) } else { account };
             let is_page = scan.flags & RANGE == 0;
             let demand = Demand { requests: 1, is_page, ..Demand::default() };
             if let Err(failure) = charge(self.cx, &account, demand) {
@@ -230,7 +232,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 results.failure(index, verb, &results_too_big());
                 continue;
             }
-            if let Some(account) = account(self.cx, operation.namespace())
+            if let Some(account) = operation_account(self.cx, replies, &operation)
                 && let Err(failure) = quota.charge(self.cx, &account, index, &operation)
             {
                 // Drivers retry a batch that is refused as a whole.

@@ -20,7 +20,7 @@ use crate::delivery::answer::{Answer, ConnectionKey, Origin, QueueNumber};
 use crate::delivery::mesh::with_operation;
 use crate::delivery::reply::Target;
 use crate::frontend::Wires;
-use crate::frontend::entry::account;
+use crate::frontend::entry::operation_account;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
 use crate::native::RequestHandler;
@@ -172,7 +172,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 if verb == Opcode::Get && results.remaining() != before {
                     replies.note_read(results.size() - size);
                     work.batch_bytes += results.size() - size;
-                    if let Some(account) = account(self.cx, operation.namespace()) {
+                    if let Some(account) = operation_account(self.cx, replies, operation) {
                         account.charge_response(results.size() - size);
                     }
                 }

@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, Weak};
 
 use annulus_engine::model::{Instant, NamespaceId};
 
@@ -55,6 +55,8 @@ pub(super) struct SharedUsage {
     pub(super) refusal: Recent,
     /// When a waiting page becomes overdue; 0 if none waits.
     pub(super) page_due_nanos: AtomicU64,
+    /// The usage of the allowance for hedges.
+    pub(super) hedges: OnceLock<Arc<SharedUsage>>,
 }
 
 /// Whether an event has happened in about the last 10 s. Shards write to it about once per second at most.

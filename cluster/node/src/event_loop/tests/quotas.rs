@@ -1,6 +1,8 @@
 //! Quotas, as native and Redis clients of one shard see them. Time passes only when a test lets it.
 
 use annulus_net::client_connection::{ClientConnection, Event};
+use annulus_net::wire::frame::flag;
+use annulus_net::wire::hello::FEATURE_HEDGED;
 use annulus_net::wire::operation::Delete;
 use annulus_net::wire::response::{ReadReply, decode_batch, decode_failure};
 
@@ -87,10 +89,12 @@ impl Tenant {
         world.server.set_schema(Rc::new(schema));
         world.server.count_namespaces();
         world.server.serve_redis_scripts(Arc::default());
+        Rc::make_mut(&mut world.server.cx.server_info).welcome.features |= FEATURE_HEDGED;
         world.server.accepted(NATIVE);
         world.server.accepted_redis(REDIS, None, false);
         let mut hello = Vec::new();
-        let client = ClientConnection::new(&Hello::default(), Instant(u64::MAX), &mut hello);
+        let greeting = Hello { features: FEATURE_HEDGED, ..Hello::default() };
+        let client = ClientConnection::new(&greeting, Instant(u64::MAX), &mut hello);
         let mut tenant =
             Tenant { world, sockets: Sockets::default(), client, verdict: Verdict::Keep };
         tenant.exchange(hello);
@@ -138,6 +142,13 @@ impl Tenant {
             self.client.send(now, now.after_nanos(10_000 * MS), 0, request, &mut bytes).unwrap();
         }
         self.exchange(bytes)
+    }
+
+    fn hedge(&mut self, request: Outgoing<'_>) -> Status {
+        let (now, mut bytes) = (self.world.executor.runtime().now(), Vec::new());
+        let deadline = now.after_nanos(10_000 * MS);
+        self.client.send_with_flags(now, deadline, 0, flag::HEDGED, &request, &mut bytes).unwrap();
+        self.exchange(bytes)[0].0
     }
 
     fn status(&mut self, operation: Operation<'_>) -> Status {
@@ -195,6 +206,35 @@ fn request_rate_refuses_with_a_delay_also_after_a_truncation() {
     tenant.wait(u64::from(failure.retry_after_ms) * MS);
     assert_eq!(tenant.status(get(b"k")), Status::NOT_FOUND);
     assert_eq!((tenant.numbers().requests, tenant.numbers().rate_refusals), (11, 15));
+}
+
+#[test]
+fn hedges_are_free_up_to_a_tenth_of_a_rate() {
+    let mut tenant = Tenant::new(Quota { bytes_per_second: 100_000, ..Quota::default() });
+    let (write, read) = (put(b"k", &[b'v'; 15_000]), get(b"k"));
+    for request in [
+        Outgoing::Operation(write),
+        Outgoing::Operation(read),
+        Outgoing::Batch(&[read]),
+        FIRST_PAGE,
+    ] {
+        let before = tenant.numbers().bytes;
+        assert_eq!(tenant.hedge(request), Status::OK);
+        assert_eq!(tenant.numbers().bytes, before, "{request:?}");
+        tenant.hedge(request);
+        assert!(tenant.numbers().bytes >= before + 15_000, "{request:?}");
+        tenant.wait(3_000 * MS);
+    }
+    assert_eq!(tenant.status(put(b"k", &[b'v'; 200_000])), Status::OK);
+    assert_eq!(tenant.hedge(Outgoing::Operation(read)), Status::RATE_LIMITED);
+}
+
+#[test]
+fn hedge_cannot_pass_a_storage_quota() {
+    let mut tenant = Tenant::new(Quota { stored_bytes: 1_000, ..Quota::default() });
+    let quotas = &tenant.world.server.cx.watched.quotas;
+    quotas.with_storage_limit().for_each(|it| it.set_combined_bytes(Some(1_000), None));
+    assert_eq!(tenant.hedge(Outgoing::Operation(put(b"k", b"v"))), Status::FULL);
 }
 
 #[test]

@@ -99,6 +99,7 @@ func Connect(ctx context.Context, address string, config *Config) (*Client, erro
 		return nil, newError(ErrRefused, nil, err)
 	}
 	client := &Client{timeout: cmp.Or(config.Timeout, time.Second), repeatWrites: config.RepeatWrites, omitsAsOf: config.OmitAsOf}
+	client.hedges.spent.Store(budgetBurst * answersPerHedge)
 	client.cluster, err = cluster.Connect(ctx, parsed, settings, client.timeout)
 	if err != nil {
 		return nil, connectError(err)

@@ -6,82 +6,47 @@ package annulus
 
 import (
 	"cmp"
-	"math"
 	"slices"
-	"sync/atomic"
-	"time"
 
 	"annulus.invalid/annulus/internal/cluster"
 	"annulus.invalid/annulus/internal/wire"
 )
 
 const (
-	delayInitial = 20 * time.Millisecond
-	delayMin     = 2 * time.Millisecond
 	doublingsMax = 10
-	latencyGain  = 1.0 / 32
 
-	// Only stuck attempts may use this part of the budget, so that jitter on all nodes cannot hold up a failover.
+	// Only stuck attempts may use this part of the budget, so that jitter on all nodes cannot hold up a failover. A new
+	// client has only this part.
 	hedgeReserve = 10
 )
 
-// A latency is a moving mean and mean deviation: two float32 of nanoseconds, or zero before the first sample. Of two
-// concurrent samples, one can be lost.
-type latency struct{ bits atomic.Uint64 }
-
-func (l *latency) load() (mean, deviation float32) {
-	bits := l.bits.Load()
-	return math.Float32frombits(uint32(bits >> 32)), math.Float32frombits(uint32(bits))
-}
-
-func (l *latency) delay() time.Duration {
-	mean, deviation := l.load()
-	if mean == 0 {
-		return delayInitial
-	}
-	return max(delayMin, time.Duration(2*mean+4*deviation))
-}
-
-func (l *latency) add(elapsed time.Duration) {
-	sample := float32(max(1, min(elapsed, 2*l.delay())))
-	mean, deviation := l.load()
-	mean = cmp.Or(mean, sample)
-	deviation += (max(sample-mean, mean-sample) - deviation) * latencyGain
-	mean += (sample - mean) * latencyGain
-	l.bits.Store(uint64(math.Float32bits(mean))<<32 | uint64(math.Float32bits(deviation)))
-}
-
-// A class contains requests of similar latency. A batch has the highest class of its entries.
-type class int
-
-const (
-	classRead class = iota
-	classWrite
-	classLinearizableWrite
-	classCount
-)
-
-func (r *request) class() class {
-	switch {
-	case !r.opcode.Writes():
-		return classRead
-	case r.info.Mode == wire.Linearizable:
-		return classLinearizableWrite
-	}
-	return classWrite
-}
-
-type latencies struct{ single, bulk [classCount]latency }
-
-func (l *latencies) setDelay(f *flight) {
-	class, doublings := classRead, 0
+// setDelay times a flight. The first write stands for a batch, or else the first read.
+func (c *Client) setDelay(f *flight) {
+	leader, size, doublings := f.attempts[0].request, 0, 0
 	for _, a := range f.attempts {
-		class, doublings = max(class, a.class()), max(doublings, a.attemptCount-1)
+		if a.opcode.Writes() && !leader.opcode.Writes() {
+			leader = a.request
+		}
+		size, doublings = size+a.size(), max(doublings, a.attemptCount-1)
 	}
-	if f.latency = &l.single[class]; f.Opcode == wire.OpBatch || f.Opcode == wire.OpScan || wire.IsSliced(f.Body) {
-		f.latency = &l.bulk[class]
+	f.latency = c.latencyOf(leader.class(f.Opcode == wire.OpBatch, size))
+	f.firstDelay = f.latency.delay()
+	f.Delay = f.firstDelay << min(doublings, doublingsMax)
+}
+
+// hasHedge reports whether a later attempt of one of the flight's requests is unanswered.
+func (f *flight) hasHedge() bool {
+	return slices.ContainsFunc(f.attempts, func(a attempt) bool { return a.awaitsAfter(f.serial) })
+}
+
+// learn records the latency of an answered flight. A hedge was needless if the attempt before it was answered first, or if
+// a large reply is late from either replica.
+func (f *flight) learn(hadHedge bool, reply []byte) {
+	s := sample{elapsed: f.Latency(), bytes: int64(len(f.Body) + len(reply))}
+	if s.elapsed >= f.firstDelay && ((hadHedge && !f.IsHedge) || (wire.IsSliced(reply) && (hadHedge || f.IsHedge))) {
+		s.shortDelay = f.firstDelay
 	}
-	f.Delay = f.latency.delay() << min(doublings, doublingsMax)
+	f.latency.add(s)
 }
 
 // isTimed reports whether a late reply suggests that another replica would be faster.

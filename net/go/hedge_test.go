@@ -270,19 +270,24 @@ func TestHedging(t *testing.T) {
 		})
 		equal(t, worst, 80*ms)
 	})
-	inVirtualTime(t, "keeps a reserve for stuck attempts", wire.LWW, func(t *testing.T, v *virtual) {
-		v.respond = func(int, arrival) *mockReply { v.sleep(never); return absent }
-		v.dataCentres = []string{"a", "a"}
-		ns := v.open(false)
-		ns.Get(ctx, "k") // Both nodes are now slow.
-		for range 30 {
-			go ns.Get(ctx, "k")
-		}
-		v.sleep(79 * ms)
-		equal(t, len(v.seen()), 2+30+10)
-		v.sleep(2 * ms)
-		equal(t, len(v.seen()), 2+30+20)
-	})
+	for answers, earned := range map[int]int{0: 0, 500: 10} {
+		inVirtualTime(t, fmt.Sprint("keeps a reserve for stuck attempts after ", answers), wire.LWW, func(t *testing.T, v *virtual) {
+			v.dataCentres = []string{"a", "a"}
+			ns := v.open(false)
+			for range answers {
+				must(ns.Put(ctx, "k", nil))
+			}
+			v.respond = func(int, arrival) *mockReply { v.sleep(never); return absent }
+			ns.Get(ctx, "k") // Both nodes are now slow.
+			for range 30 {
+				go ns.Get(ctx, "k")
+			}
+			v.sleep(79 * ms)
+			equal(t, len(v.seen())-answers, 2+30+earned)
+			v.sleep(2 * ms)
+			equal(t, len(v.seen())-answers, 2+30+earned+10)
+		})
+	}
 }
 
 func TestHedgesAreLimitedWhenAllNodesAreSlow(t *testing.T) {
@@ -319,6 +324,66 @@ func TestHedgesAreLimitedWhenAllNodesAreSlow(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestHedgesOfAHealthyCluster(t *testing.T) {
+	// hedges makes 20 rare calls, each after 100 fast reads.
+	hedges := func(v *virtual, rare func(*annulus.Namespace)) int {
+		ns := v.open(false)
+		for range 20 {
+			for range 100 {
+				ns.Get(ctx, "fast")
+			}
+			rare(ns)
+		}
+		return len(v.seen()) - 20*101
+	}
+	slowKeys := func(v *virtual, latency time.Duration, reply *mockReply) {
+		v.respond = func(_ int, a arrival) *mockReply {
+			if v.sleep(ms / 4); a.Key == "fast" {
+				return absent
+			}
+			v.sleep(latency)
+			return reply
+		}
+	}
+	inVirtualTime(t, "a first call waits as long as the server suggests", wire.Linearizable, func(t *testing.T, v *virtual) {
+		v.features.Or(uint64(wire.FeatureGrowth | wire.FeatureHedged))
+		v.hedgeDelay = 200 * ms
+		v.script(step{160 * ms, nil})
+		must(v.open(false).Put(ctx, "k", nil))
+		equal(t, v.trace(), "1@0k")
+	})
+	inVirtualTime(t, "a distant client waits for its round trip", wire.LWW, func(t *testing.T, v *virtual) {
+		v.stall = func(int) { v.sleep(40 * ms) }
+		ns := v.open(false)
+		ns.Get(ctx, "k", annulus.Consistency(annulus.One))
+		v.sleep(time.Second)
+		ns.Get(ctx, "k")
+		v.sleep(time.Second)
+		equal(t, len(v.seen()), 2)
+	})
+	inVirtualTime(t, "a level has its own delay", wire.LWW, func(t *testing.T, v *virtual) {
+		slowKeys(v, 15*ms, absent)
+		equal(t, hedges(v, func(ns *annulus.Namespace) { ns.Get(ctx, "k", annulus.Consistency(annulus.Each)) }), 0)
+	})
+	inVirtualTime(t, "a large reply is requested twice only once", wire.LWW, func(t *testing.T, v *virtual) {
+		// One value of 1 MB, after the header of the reply and that of the value.
+		const size = 1_000_000
+		body := make([]byte, 16+32+size)
+		le.PutUint16(body[8:], 1)
+		le.PutUint32(body[16+20:], size)
+		slowKeys(v, 5*ms, &mockReply{wire.OK, body})
+		equal(t, hedges(v, func(ns *annulus.Namespace) { must(ns.Get(ctx, "k")) }) <= 2, true)
+	})
+	inVirtualTime(t, "a hedge is marked for the quota", wire.LWW, func(t *testing.T, v *virtual) {
+		for marked, feature := range []wire.Features{0, wire.FeatureHedged} {
+			v.features.Or(uint64(feature))
+			v.respond = func(i int, _ arrival) *mockReply { v.sleep(time.Duration(1-i%2) * never); return absent }
+			v.open(false).Get(ctx, "k")
+			equal(t, int(v.marked.Load()), marked)
+		}
+	})
 }
 
 // load starts calls at a fixed interval, and returns the highest latency.

@@ -47,6 +47,7 @@ type mock struct {
 	window      uint32
 	mode        wire.Mode
 	features    atomic.Uint64
+	hedgeDelay  time.Duration             // Reported with FeatureGrowth.
 	handle      func(node int) *mockReply // For all but HELLO and PING. Nil sends no reply.
 	accept      func(node int, conn net.Conn)
 
@@ -147,13 +148,20 @@ func (m *mock) hello(node int, lists wire.Lists) []byte {
 		}
 	}
 	add([]uint16{1, 3}, []uint32{1, 0, uint32(node)}, []uint64{m.features.Load(), 1, 1, 7, 1, wallUs()}, []uint32{4096, 100, 1024, 1 << 20, 1024, 1 << 20})
+	addLimits := func() {
+		if wire.Features(m.features.Load())&wire.FeatureGrowth != 0 {
+			add(uint32(36), uint64(1<<45), []uint32{512, 0, 0, 0, 0, 0, uint32(m.hedgeDelay.Microseconds())})
+		}
+	}
 	if lists == 0 {
 		add(uint64(0))
+		addLimits()
 		return b
 	}
 	count := uint32(len(m.dataCentres))
 	if lists == wire.ListNamespaces {
 		add(uint32(0), uint16(0), uint16(1), uint32(0), uint16(m.mode), "default")
+		addLimits()
 		return b
 	}
 	add(uint32(1), uint16(count), uint16(1), uint32(8), count)
@@ -164,6 +172,7 @@ func (m *mock) hello(node int, lists wire.Lists) []byte {
 		add(i+1, uint32(1), fmt.Sprintf("node%d:1", i+1))
 	}
 	add(uint32(0), uint16(m.mode), "default")
+	addLimits()
 	for _, name := range m.dataCentres {
 		if lists&wire.ListLocations != 0 {
 			add(name, "rack")

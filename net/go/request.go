@@ -122,7 +122,7 @@ func (c *call) pick(r *request) *cluster.Conn {
 	}
 	// Two replicas could both find a local condition true, so slowness does not move such a write.
 	if r.route.Delay = 0; r.isTimed() && !r.isLocalCondition() {
-		r.route.Delay = c.client.latencies.single[r.class()].delay()
+		r.route.Delay = c.client.latencyOf(r.class(false, r.size())).delay()
 	}
 	conn, err := c.client.cluster.Pick(c.ctx, &r.route, c.deadline)
 	if denial, ok := err.(*wire.Failure); ok {

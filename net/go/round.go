@@ -17,11 +17,12 @@ import (
 type flight struct {
 	cluster.Attempt
 	destination
-	serial   int // From 1, in the order in which the call has created its flights.
-	attempts []attempt
-	verbs    []wire.Opcode // Empty unless the message is a BATCH.
-	awaited  int           // The number of requests that await the reply.
-	latency  *latency      // Nil unless timed.
+	serial     int // From 1, in the order in which the call has created its flights.
+	attempts   []attempt
+	verbs      []wire.Opcode // Empty unless the message is a BATCH.
+	awaited    int           // The number of requests that await the reply.
+	latency    *latency      // Nil unless timed.
+	firstDelay time.Duration // Delay before its doubling.
 }
 
 // A destination is what the attempts of a flight have in common.
@@ -107,6 +108,7 @@ func (c *call) add(r *request, conn *cluster.Conn) {
 	if a.capped {
 		f.addCap(a)
 	}
+	f.IsHedge = f.IsHedge || len(r.pending) > 0
 	f.attempts, r.pending = append(f.attempts, a), append(r.pending, f)
 	f.awaited++
 	r.attemptCount++
@@ -124,7 +126,7 @@ func (c *call) send() {
 			delete(c.filling, f.destination)
 		}
 		if f.timed {
-			c.client.latencies.setDelay(f)
+			c.client.setDelay(f)
 		}
 		f.conn.Send(&f.Attempt)
 	}
@@ -180,6 +182,7 @@ func (c *call) wait() {
 // receive settles the attempts of a flight that has ended, and reports whether any was answered.
 func (c *call) receive(f *flight) (answered bool) {
 	result := f.Result(c.ctx)
+	reply, hadHedge := result.Body, f.hasHedge()
 	var results []wire.BatchResult
 	if len(f.verbs) > 0 && result.Err == nil && result.Status <= wire.ConditionFalse {
 		var err error
@@ -208,7 +211,7 @@ func (c *call) receive(f *flight) (answered bool) {
 		c.client.retries.earn()
 		c.client.hedges.earn()
 		if f.timed {
-			f.latency.add(f.Latency())
+			f.learn(hadHedge, reply)
 		}
 	}
 	return answered

@@ -8,6 +8,7 @@ import (
 	"io"
 	"net"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -59,6 +60,7 @@ type virtual struct {
 	began    time.Time
 	client   *annulus.Client // The last one.
 	arrivals []arrival
+	marked   atomic.Int32 // Frames with the flag HEDGED.
 
 	// Both may sleep. stall precedes the handling of every message, including HELLO and PING.
 	stall   func(node int)
@@ -115,6 +117,9 @@ func (v *virtual) serve(node int, conn net.Conn) {
 		}
 		body := make([]byte, le.Uint32(header))
 		io.ReadFull(conn, body)
+		if header[15]&wire.FlagHedged != 0 {
+			v.marked.Add(1)
+		}
 		go func() {
 			v.stall(node)
 			opcode := wire.Opcode(header[14])

@@ -22,6 +22,7 @@ type Attempt struct {
 	Deadline   time.Duration
 	Delay      time.Duration // The attempt is late after this time. Zero if it never is.
 	Repeatable bool          // The attempt ends early if its node goes down.
+	IsHedge    bool          // An earlier attempt is unanswered.
 	Caps       Caps
 	Share      Share
 

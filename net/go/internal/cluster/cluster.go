@@ -74,6 +74,9 @@ type Cluster struct {
 	changed    chan struct{}      // Closed and replaced when waiting calls should choose again.
 	counts     Counts
 	lastError  error // Why a node last went down.
+
+	serverDelay  time.Duration // The hedge delay that the latest connection has reported.
+	handshakeMin time.Duration // The shortest time in which a connection was opened.
 }
 
 // Connect tries the login's addresses until one answers, repeatedly for as long as patience allows.

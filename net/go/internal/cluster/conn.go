@@ -46,6 +46,7 @@ type Conn struct {
 	health  *shardHealth
 
 	hedges          atomic.Bool // Unlike the features in Server, HEDGE can appear in a later HELLO.
+	marksHedges     atomic.Bool // The same for HEDGED.
 	renegotiateAt   atomic.Int64
 	timestampOffset atomic.Int64 // The shard's estimated timestamp, as a time since 2024, less Now.
 
@@ -194,7 +195,11 @@ func (c *Conn) start(a *Attempt, now time.Duration) {
 	} else {
 		a.sentAt = now
 		a.setCaps()
-		s := c.appendRequest(a.share, a.Opcode, a.Body, now, min(remaining, remainingMax))
+		var flags uint8
+		if a.IsHedge && c.marksHedges.Load() {
+			flags = wire.FlagHedged
+		}
+		s := c.appendRequest(a.share, a.Opcode, flags, a.Body, now, min(remaining, remainingMax))
 		s.attempt, a.id = a, s.id
 	}
 }
@@ -223,18 +228,18 @@ func (c *Conn) takeSlot(share *shareState, opcode wire.Opcode, bodySize int, now
 	return s
 }
 
-func (c *Conn) appendRequest(share *shareState, opcode wire.Opcode, body []byte, now, remaining time.Duration) (s *slot) {
+func (c *Conn) appendRequest(share *shareState, opcode wire.Opcode, flags uint8, body []byte, now, remaining time.Duration) (s *slot) {
 	if wire.IsWatch(opcode, body) {
 		s = c.watches.add()
 	} else {
 		s = c.takeSlot(share, opcode, len(body), now)
 	}
-	header := wire.Header{ID: s.id, Time: uint32(remaining.Microseconds()), Opcode: opcode}
+	header := wire.Header{ID: s.id, Time: uint32(remaining.Microseconds()), Opcode: opcode, Flags: flags}
 	if c.Server.Has(wire.FeatureMap) {
 		header.Code = c.cluster.ring.Load().hint()
 	}
 	if opcode.Writes() && c.Server.Has(wire.FeatureDeadline) {
-		header.Time, header.Flags = c.clock.deadline(now, remaining), wire.FlagAbsolute
+		header.Time, header.Flags = c.clock.deadline(now, remaining), flags|wire.FlagAbsolute
 	}
 	s.used, s.opcode, s.hint, s.position, s.sentAt = true, opcode, header.Code, c.out.Position, now
 	if len(c.out.Buffer) == 0 {

@@ -68,7 +68,7 @@ func (c *Cluster) denial() (denial *wire.Failure) {
 func (c *Cluster) open(ctx context.Context, address, ip string, shard uint32, lists wire.Lists) (*Conn, *wire.Hello, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.config.ConnectTimeout)
 	defer cancel()
-	target := address
+	target, began := address, Now()
 	if _, port, err := net.SplitHostPort(address); err == nil && ip != "" {
 		target = net.JoinHostPort(ip, port)
 	}
@@ -104,6 +104,7 @@ func (c *Cluster) open(ctx context.Context, address, ip string, shard uint32, li
 		socket.Close()
 		return nil, nil, cannotConnect(address, err)
 	}
+	c.noteHandshake(hello, Now()-began)
 	return conn, hello, nil
 }
 

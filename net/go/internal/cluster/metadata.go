@@ -154,7 +154,24 @@ func (c *Conn) adoptFeatures(hello *wire.Hello) {
 		c.timestampOffset.Store(int64(time.Duration(hello.WallUs)*time.Microsecond - Now()))
 		c.cluster.hedges.Store(true)
 	}
+	c.marksHedges.Store(hello.Has(wire.FeatureHedged))
 	c.hedges.Store(hedges)
+}
+
+// FirstHedgeDelay returns how long a request of unknown latency may take, as far as the handshakes have shown.
+func (c *Cluster) FirstHedgeDelay() time.Duration {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.serverDelay + 2*c.handshakeMin
+}
+
+func (c *Cluster) noteHandshake(hello *wire.Hello, duration time.Duration) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.serverDelay = time.Duration(hello.HedgeDelayUs) * time.Microsecond
+	if c.handshakeMin == 0 || duration < c.handshakeMin {
+		c.handshakeMin = max(1, duration)
+	}
 }
 
 // renegotiate sends HELLO in the background if the connection lacks HEDGE, which an upgrade has brought to another one.

@@ -9,11 +9,11 @@ import (
 
 func TestWaitingFeedIsNotSilence(t *testing.T) {
 	c, now := &Conn{health: new(shardHealth)}, Now()
-	c.appendRequest(c.share(Share{}), wire.OpChanges, nil, now-3*time.Hour, time.Second)
+	c.appendRequest(c.share(Share{}), wire.OpChanges, 0, nil, now-3*time.Hour, time.Second)
 	if c.isQuietFor(time.Nanosecond) {
 		t.Error("CHANGES alone makes the connection silent")
 	}
-	get := c.appendRequest(c.share(Share{}), wire.OpGet, nil, now-time.Hour, time.Second)
+	get := c.appendRequest(c.share(Share{}), wire.OpGet, 0, nil, now-time.Hour, time.Second)
 	if !c.isQuietFor(time.Hour) || c.isQuietFor(2*time.Hour) {
 		t.Error("the silence does not begin with the GET")
 	}

@@ -93,7 +93,7 @@ func (c *Conn) check() {
 		case w.probedAt == 0:
 			w.probedAt, w.pinged = now, (c.outstanding < c.window || c.hasRoom(c.share(pingShare), 0)) && !c.retired.Load()
 			if w.pinged {
-				c.appendRequest(c.share(pingShare), wire.OpPing, nil, now, silenceMax)
+				c.appendRequest(c.share(pingShare), wire.OpPing, 0, nil, now, silenceMax)
 			}
 		case now-w.probedAt >= silenceMax-delay && (w.pinged || !isAwaited):
 			isDead = true

@@ -60,7 +60,7 @@ func (c *Conn) checkWatches(now time.Duration, failOver bool) {
 		c.watches.abandon(now, context.DeadlineExceeded)
 	}
 	if c.outstanding == 0 && now-c.watchdog.quietSince >= watchCheckInterval {
-		c.appendRequest(c.share(pingShare), wire.OpPing, nil, now, silenceMax)
+		c.appendRequest(c.share(pingShare), wire.OpPing, 0, nil, now, silenceMax)
 	}
 	c.checkAt(now+tick, now)
 }

@@ -40,6 +40,7 @@ const (
 	FlagOldMap   = 2
 	flagHot      = 8
 	FlagAbsolute = 16
+	FlagHedged   = 32
 )
 
 const (

@@ -34,6 +34,7 @@ const (
 	FeatureWatch
 	FeatureShares
 	FeatureIPs
+	FeatureHedged
 
 	AllFeatures Features = 1<<iota - 1
 )
@@ -99,6 +100,7 @@ type Hello struct {
 	HashSeed      uint64
 	MapVersion    uint64
 	WallUs        uint64
+	HedgeDelayUs  uint32
 	Runs          []Run
 	Nodes         []Node
 	Namespaces    []Namespace
@@ -173,6 +175,9 @@ func DecodeHello(body []byte, lists Lists) (*Hello, error) {
 		more := decoder{rest: d.take(d.u32())}
 		h.TTLMsMax, h.ContextSizeMax = more.u64(), min(more.u32(), math.MaxUint16)
 		d.require(!more.bad)
+		// Zero from a server that sends fewer fields.
+		more.take(20)
+		h.HedgeDelayUs = more.u32()
 	}
 	if lists&ListLocations != 0 {
 		for i := range h.Nodes {

@@ -169,8 +169,13 @@ final class KeyCall<T> extends Call<T> {
     }
 
     @Override
-    protected boolean isBulk() {
-        return operation.key().encoded.length + operation.value().length >= Wire.BODY_SIZE_MAX;
+    protected int size() {
+        return 16 + operation.key().encoded.length + operation.value().length;
+    }
+
+    @Override
+    protected int levelCode() {
+        return level.code;
     }
 
     @Override

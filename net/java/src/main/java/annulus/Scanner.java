@@ -118,6 +118,11 @@ final class Scanner implements PageSource<List<Entry>> {
         }
 
         @Override
+        protected int levelCode() {
+            return range == null ? 0 : handle.readLevel.code;
+        }
+
+        @Override
         protected boolean needsAllReplicas() {
             return range != null && handle.readLevel.equals(Level.ALL);
         }

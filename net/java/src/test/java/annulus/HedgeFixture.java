@@ -30,13 +30,29 @@ abstract class HedgeFixture {
     Namespace open(String name) {
         Namespace namespace = new Namespace(cluster.engine, name, cluster.namespace(name), TIMEOUT, TIMEOUT,
                 Level.DEFAULT, Level.DEFAULT);
-        namespace.getAsync(KEY);
-        namespace.putAsync(KEY, VALUE);
         for (int i = 0; i < 10; i++) {
+            namespace.getAsync(KEY);
+            namespace.putAsync(KEY, VALUE);
+            serveFor(10);
+        }
+        return namespace;
+    }
+
+    /** The same for a client that has earned its whole budget of hedges. */
+    Namespace openWithFullBudget(String name) {
+        Namespace namespace = open(name);
+        for (int i = 0; i < 500; i++) {
+            namespace.getAsync(KEY);
+            serveFor(2);
+        }
+        return namespace;
+    }
+
+    void serveFor(int steps) {
+        for (int i = 0; i < steps; i++) {
             cluster.run(STEP);
             drain().forEach(Received::serve);
         }
-        return namespace;
     }
 
     List<Received> drain() {

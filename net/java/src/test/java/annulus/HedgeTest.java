@@ -73,7 +73,7 @@ class HedgeTest extends HedgeFixture {
 
     @Test
     void budgetLimitsHedgesUnlessTheNodeIsSilent() {
-        Namespace lww = open("lww");
+        Namespace lww = openWithFullBudget("lww");
         for (int i = 0; i < 100; i++) {
             lww.getAsync(KEY);
         }
@@ -86,6 +86,42 @@ class HedgeTest extends HedgeFixture {
         drain().forEach(request -> request.fail(Status.BUSY.code(), 100, 0));
         cluster.run(4 * MS);
         assertTrue(cluster.received.size() >= 100 - 12 - 10);
+    }
+
+    @Test
+    void firstCallWaitsAsLongAsTheServerSuggests() {
+        cluster.settings.hedgeDelayMs = 60;
+        CompletableFuture<?> get = open("lww").withReadLevel(Level.EACH).getAsync(KEY);
+        assertFalse(next(0, 1).isMarked);
+        assertWaits(get, 55);
+        assertTrue(next(1, 10).isMarked);
+    }
+
+    @Test
+    void namespacesAndSizesHaveTheirOwnDelays() {
+        Namespace exact = open("linearizable");
+        CompletableFuture<?> large = exact.putAsync(KEY, new byte[5000]);
+        next(0, 1);
+        new Namespace(cluster.engine, "lww", cluster.namespace("lww"), TIMEOUT, TIMEOUT, Level.DEFAULT, Level.DEFAULT)
+                .getAsync(KEY);
+        next(0, 1);
+        assertWaits(large, 15);
+    }
+
+    @Test
+    void needlessHedgeDoublesTheDelay() {
+        Namespace lww = open("lww");
+        lww.getAsync(KEY);
+        Received first = next(0, 1);
+        Received hedge = next(1, 3);
+        first.serve();
+        cluster.run(STEP);
+        hedge.serve();
+        cluster.run(SECOND);
+        CompletableFuture<?> get = lww.getAsync(KEY);
+        next(0, 1);
+        assertWaits(get, 3);
+        next(1, 2);
     }
 
     @Test
@@ -221,7 +257,7 @@ class HedgeTest extends HedgeFixture {
 
     @Test
     void movingQueueGetsOnlyTheBudgetAndItsReserve() {
-        Namespace lww = open("lww");
+        Namespace lww = openWithFullBudget("lww");
         for (int i = 0; i < 200; i++) {
             lww.getAsync(KEY);
         }
@@ -260,7 +296,8 @@ class HedgeTest extends HedgeFixture {
         }
         CompletableFuture<List<Outcome>> call = open("linearizable").executeAsync(batch);
         Received first = next(0, 1);
-        assertWaits(call, 19);
+        // Its class allows 0.8 ms for the transfer.
+        assertWaits(call, 20);
         Received hedge = next(1, 2);
         assertEquals(200, hedge.entries.size());
         for (int i = 0; i < 200; i++) {

@@ -10,6 +10,11 @@ final class Attempt {
     boolean isDetour;
     /** The hedge delay, or 0 before any node has offered hedging. */
     long delay;
+    /** The same before its doubling. */
+    long firstDelay;
+    /** Whether it was sent while an earlier attempt was unanswered, and the reverse. */
+    boolean isHedge;
+    boolean wasHedged;
 
     /** The queue in which the attempt waits, or null, and its neighbours there. */
     Shares.Share share;
@@ -41,6 +46,11 @@ final class Attempt {
     }
 
     void onSent(Request carrier) {
+        Attempt awaited = call.lastUnanswered();
+        if (awaited != null) {
+            awaited.wasHedged = true;
+            isHedge = true;
+        }
         request = carrier;
         isUnanswered = true;
         earlier = call.latest;

@@ -167,9 +167,14 @@ public abstract class Call<T> implements Loop.Task, Runnable {
         return Condition.NONE;
     }
 
-    /** Returns whether the request is a page or needs slices. */
-    protected boolean isBulk() {
-        return opcode == Wire.SCAN;
+    /** Returns the approximate size of the request, in bytes. */
+    protected int size() {
+        return 0;
+    }
+
+    /** Returns the consistency level as it is encoded. */
+    protected int levelCode() {
+        return 0;
     }
 
     protected boolean needsAllReplicas() {

@@ -45,7 +45,10 @@ final class Connection {
     private final FrameWriter out = new FrameWriter(0);
     private final ServerClock clock = new ServerClock();
     private final Predicate<Shares.Share> canSend = this::canSend;
+    private final long openedAt;
     private final long openDeadline;
+    /** Whether the latest HELLO has negotiated the flag HEDGED. */
+    private boolean marksHedges;
     private Runnable dialling;
     private Transport transport;
     private SelectionKey selectionKey;
@@ -66,6 +69,7 @@ final class Connection {
         this.node = node;
         this.shard = shard;
         ip = node != null && node.usesIp ? node.ip : null;
+        openedAt = loop.now;
         // A JVM's first TLS handshake loads and interprets much code.
         openDeadline = loop.now + (engine.login.tls == null ? SECOND : 10 * SECOND);
     }
@@ -209,15 +213,17 @@ final class Connection {
         outstanding.add(request);
         request.share = shares.of(first == null ? null : first.call);
         shares.count(request, 1);
+        int flags = 0;
         for (Attempt attempt = first; attempt != null; attempt = attempt.nextInRequest) {
             attempt.onSent(request);
+            flags |= attempt.isHedge && marksHedges ? Wire.HEDGED : 0;
         }
         long remaining = Math.max(1000, Math.min(deadline - loop.now, REMAINING_MAX));
         int hint = hello != null && hello.has(Hello.MAP) ? engine.topology.hint : 0;
         if ((opcode >= Wire.PUT && opcode <= Wire.BATCH || opcode == Wire.ADMIN) && hello.has(Hello.DEADLINE)) {
-            out.append(request.id, clock.encode(loop.now, remaining), hint, opcode, Wire.ABSOLUTE, body);
+            out.append(request.id, clock.encode(loop.now, remaining), hint, opcode, flags | Wire.ABSOLUTE, body);
         } else {
-            out.append(request.id, (int) (remaining / 1000), hint, opcode, 0, body);
+            out.append(request.id, (int) (remaining / 1000), hint, opcode, flags, body);
         }
     }
 
@@ -316,6 +322,7 @@ final class Connection {
             engine.retries.onReply(request, outcomes);
         } else if (request.status == Wire.OK) {
             hello = new Hello(body);
+            engine.hedges.delays.onOpened(hello, loop.now - openedAt);
             release(request);
             engine.cluster.onHello(this);
         } else {
@@ -328,6 +335,7 @@ final class Connection {
             timestampOffset = (reply.wallUs << 12) - TimestampBounds.ticks(loop.now);
         }
         hasHedging = reply.has(Hello.HEDGE);
+        marksHedges = reply.has(Hello.HEDGED);
         engine.hedges.isOffered |= hasHedging;
     }
 

@@ -91,6 +91,7 @@ public final class Engine {
             call.engine = this;
             call.batch = batch;
             batch.hasWrites |= call.isWrite();
+            batch.size += call.size();
         }
         loop.submit(new Loop.Task() {
             @Override

@@ -13,6 +13,8 @@ final class FrameReader {
     int status;
     int opcode;
     int flags;
+    /** Those of replies, unless a test reads requests. */
+    int knownFlags = Wire.SLICE | Wire.OLD_MAP | Wire.HOT;
 
     /** Holds an incomplete frame and at least one more TLS record. */
     private final ByteBuffer buffer = ByteBuffer.allocate(64 << 10);
@@ -57,7 +59,7 @@ final class FrameReader {
         status = word & 0xffff;
         opcode = word >>> 16 & 0xff;
         flags = word >>> 24;
-        Reader.check((flags & ~(Wire.SLICE | Wire.OLD_MAP | Wire.HOT)) == 0, "unknown frame flag");
+        Reader.check((flags & ~knownFlags) == 0, "unknown frame flag");
         start += HEADER_SIZE + size;
         position += HEADER_SIZE + size;
         return new Reader(in, start - size, size);

@@ -1,7 +1,5 @@
 package annulus.internal;
 
-import java.util.stream.Stream;
-
 /**
  * Sends an overdue call to another replica, and finds slow shards. While a call has an unanswered attempt, only this
  * class begins further attempts.
@@ -12,19 +10,21 @@ final class Hedges {
     /** The budget counts fiftieths of a hedge. */
     private static final int HEDGE_COST = 50;
     private static final int BUDGET_MAX = 20 * HEDGE_COST;
-    /** Only stuck attempts may use this part of the budget, so that jitter on all nodes cannot hold up a failover. */
+    /**
+     * Only stuck attempts may use this part of the budget, so that jitter on all nodes cannot hold up a failover. A new
+     * client has only this part.
+     */
     private static final int BUDGET_RESERVE = 10 * HEDGE_COST;
     private static final int STUCK_DELAYS = 4;
 
     final HedgeTimers timers = new HedgeTimers();
+    final HedgeDelays delays = new HedgeDelays();
     /** Whether any connection has negotiated the feature. */
     boolean isOffered;
 
     private final Engine engine;
     private final Loop loop;
-    /** For reads, other writes and linearizable writes, and then the same for bulk requests. */
-    private final HedgeDelay[] delays = Stream.generate(HedgeDelay::new).limit(6).toArray(HedgeDelay[]::new);
-    private int budget = BUDGET_MAX;
+    private int budget = BUDGET_RESERVE;
 
     Hedges(Engine engine) {
         this.engine = engine;
@@ -35,7 +35,8 @@ final class Hedges {
     void onRouted(Attempt attempt) {
         Call<?> call = attempt.call;
         if (isOffered && call.hasPromptReply()) {
-            attempt.delay = delayOf(call).get() << Math.min(call.attempts, DOUBLINGS_MAX);
+            attempt.firstDelay = delays.of(call).get();
+            attempt.delay = attempt.firstDelay << Math.min(call.attempts, DOUBLINGS_MAX);
             if (call.timerIndex < 0 && !call.needsAllReplicas() && engine.router.hasSeveralReplicas(call)) {
                 timers.set(call, loop.now + attempt.delay);
             }
@@ -49,7 +50,7 @@ final class Hedges {
             request.isSampled = true;
             budget = Math.min(BUDGET_MAX, budget + 1);
             if (!attempt.call.needsAllReplicas()) {
-                delayOf(attempt.call).add(request.endedAt - request.sentAt);
+                learn(attempt);
             }
         }
         for (Attempt loser = attempt.earlier; loser != null; loser = loser.earlier) {
@@ -178,9 +179,19 @@ final class Hedges {
         }
     }
 
-    private HedgeDelay delayOf(Call<?> call) {
-        boolean isWrite = call.batch == null ? call.isWrite() : call.batch.hasWrites;
-        boolean isBulk = call.batch != null || call.isBulk();
-        return delays[(!isWrite ? 0 : call.binding.isLinearizable() ? 2 : 1) + (isBulk ? 3 : 0)];
+    /** A late call's hedge was needless if the attempt before it was answered too, or if the reply is large. */
+    private void learn(Attempt attempt) {
+        Request request = attempt.request;
+        HedgeDelay delay = delays.of(attempt.call);
+        long latency = request.endedAt - request.sentAt;
+        long bytes = (long) request.size + request.replySize;
+        boolean isLarge = request.replySize > Wire.BODY_SIZE_MAX;
+        boolean wasNeedless = attempt.isHedge
+                ? isLarge || attempt.earlier != null && attempt.earlier.acknowledgement != null
+                : attempt.wasHedged;
+        if (wasNeedless && latency >= attempt.firstDelay) {
+            delay.onNeedlessHedge(attempt.firstDelay, latency, bytes);
+        }
+        delay.add(latency, bytes);
     }
 }

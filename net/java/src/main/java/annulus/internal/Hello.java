@@ -23,13 +23,14 @@ public final class Hello {
     static final int HEDGE = 512;
     static final int SHARES = 4096;
     static final int IPS = 8192;
+    static final int HEDGED = 16384;
     static final int ANY_SHARD = -1;
     static final int ALL_LISTS = 15;
     static final int LIST_IPS = 16;
 
     private static final int FEATURES = ONCE | MAP | MOMENT | NO_CONTEXT | GROWTH | READS | ITEMS | CHANGES | DEADLINE
             | HEDGE | ADD | WATCH
-            | SHARES | IPS;
+            | SHARES | IPS | HEDGED;
     private static final long MAGIC = 0x0053554c554e4e41L;
     private static final byte[] NAME = "annulus-java".getBytes(StandardCharsets.UTF_8);
 
@@ -45,6 +46,7 @@ public final class Hello {
     final long hashSeed;
     final long mapVersion;
     final long wallUs;
+    final long hedgeDelayUs;
     final int batchCountMax;
     final int messageSizeMax;
     final int inFlightMax;
@@ -92,6 +94,11 @@ public final class Hello {
         Reader limits = has(GROWTH) ? body.slice(body.u31()) : null;
         ttlMsMax = limits == null ? 1L << 45 : limits.i64();
         contextSizeMax = limits == null ? 512 : Math.min(limits.u31(), 0xffff);
+        boolean hasHedgeDelay = limits != null && limits.remaining() >= 24;
+        if (hasHedgeDelay) {
+            limits.skip(20);
+        }
+        hedgeDelayUs = hasHedgeDelay ? Integer.toUnsignedLong(limits.i32()) : 0;
         if (body.remaining() > 0) {
             for (Member member : members) {
                 dataCentres.put(member.id, body.text(body.u16()));

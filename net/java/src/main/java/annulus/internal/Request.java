@@ -21,6 +21,7 @@ final class Request {
     int status;
     /** Bytes of a sliced reply so far. */
     int received;
+    int replySize;
     long endedAt;
     /** The shard that is slow until this request ends, or null. */
     ShardHealth strandedOn;
@@ -60,6 +61,7 @@ final class Request {
 
     /** Returns for each call a {@link Failure} or what the call has decoded. */
     Object[] decode(Reader body) {
+        replySize = body.remaining();
         if (opcode != Wire.BATCH) {
             return new Object[] {decode(first.call, status, body)};
         }

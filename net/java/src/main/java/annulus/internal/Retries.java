@@ -29,6 +29,8 @@ final class Retries {
     /** What the entries of a batch share, so that they pay once per round and are resent together. */
     static final class Batch {
         boolean hasWrites;
+        /** The sum of {@link Call#size}. */
+        long size;
 
         private final double jitter = ThreadLocalRandom.current().nextDouble();
         private int roundsPaid;

@@ -34,6 +34,7 @@ public final class Wire {
     static final int OLD_MAP = 2;
     static final int HOT = 8;
     static final int ABSOLUTE = 16;
+    static final int HEDGED = 32;
 
     static final int HEADER_SIZE = 24;
 

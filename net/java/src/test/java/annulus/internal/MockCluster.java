@@ -40,6 +40,7 @@ public final class MockCluster {
         public int localNodes = 3;
         public int shards = 1;
         public int window = 1024;
+        public int hedgeDelayMs;
     }
 
     /** A GET, PUT or DELETE. The two halves of ONCE are also the floor and the cap. */
@@ -60,6 +61,8 @@ public final class MockCluster {
 
     public final class Received {
         public final int node;
+        /** Whether it has the flag HEDGED. */
+        public final boolean isMarked;
         public final List<Fields> entries = new ArrayList<>();
 
         private final Link link;
@@ -69,6 +72,7 @@ public final class MockCluster {
         private Received(Link link, Reader body) {
             this.link = link;
             node = link.node;
+            isMarked = (link.in.flags & Wire.HEDGED) != 0;
             id = link.in.id;
             opcode = link.in.opcode;
             body.skip(opcode == Wire.BATCH ? 8 : 0);
@@ -174,8 +178,8 @@ public final class MockCluster {
         int replicas = Math.min(settings.replicas, addresses.size());
         ByteBuffer body = Wire.buffer(1024).put(Vectors.body("hello-reply"), 0, 96).putShort(10, (short) 3)
                 .putInt(12, settings.shards).putInt(16, shard).putInt(20, node)
-                .putLong(24, Hello.ONCE | Hello.ITEMS | Hello.ADD | Hello.WATCH
-                        | (settings.hasHedging ? Hello.HEDGE : 0))
+                .putLong(24, Hello.ONCE | Hello.ITEMS | Hello.ADD | Hello.WATCH | Hello.GROWTH
+                        | (settings.hasHedging ? Hello.HEDGE | Hello.HEDGED : 0))
                 .putLong(56, 1).putLong(64, wallUs).putInt(2).putShort((short) addresses.size()).putShort((short) 4);
         for (int run = 0; run < 2; run++) {
             body.putInt(run == 0 ? 1 : 7).putInt(replicas);
@@ -190,6 +194,7 @@ public final class MockCluster {
             putText(body.putInt(mode).putShort(mode), NAMESPACES.get(mode));
         }
         putText(body.putInt(0x80000008).putShort((short) 0), "items");
+        body.putInt(36).putLong(1L << 45).putInt(512).put(new byte[20]).putInt(settings.hedgeDelayMs * 1000);
         for (int i = 0; i < addresses.size(); i++) {
             putText(body, i < settings.localNodes ? "near" : "far");
             putText(body, "rack");
@@ -217,6 +222,7 @@ public final class MockCluster {
             super(null);
             this.connection = connection;
             node = connection.address.port() - 1;
+            in.knownFlags |= Wire.HEDGED;
             connection.start(this, key, engine.login);
         }
 

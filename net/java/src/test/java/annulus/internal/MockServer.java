@@ -62,6 +62,7 @@ public final class MockServer implements AutoCloseable {
 
     private void serve(Transport transport) throws IOException, InterruptedException {
         FrameReader in = new FrameReader(0);
+        in.knownFlags |= Wire.HEDGED;
         FrameWriter out = new FrameWriter(0);
         while (true) {
             transport.read(in.space());

@@ -13,6 +13,7 @@ use annulus_tests::cluster::{
     AttemptReply, ClusterOptions, HedgeStats, LWW, PlantedBug, REGISTERS, SimCluster,
 };
 use annulus_tests::cluster_scenario::ClusterScenario;
+use annulus_tests::failover::new_clients::{NewClients, Shape};
 use annulus_tests::scenarios::run_feature_seeds;
 
 use crate::planted_bugs::{Variant, assert_caught};
@@ -303,6 +304,45 @@ fn floor_far_ahead_is_refused_and_advances_no_clock() {
                 assert!(applied(&script.put(node, WriteOptions::default())).timestamp < far);
             }
         }
+    }
+}
+
+const DISTANT: Shape = Shape { round_trip_ms: 80, disk_ms_max: 1 };
+
+#[test]
+fn new_clients_of_a_healthy_cluster_send_few_hedges() {
+    for shape in [DISTANT, Shape { round_trip_ms: 0, disk_ms_max: 30 }] {
+        let mut clients = NewClients::start(1, shape);
+        let cost = clients.run();
+        println!("{shape:?} {cost:?}");
+        assert!(cost.failures == 0 && cost.attempts * 100 <= cost.requests * 102);
+    }
+}
+
+#[test]
+fn early_hedges_do_not_compete_across_data_centres() {
+    let cost = NewClients::start(1, DISTANT).run_impatient();
+    println!("{cost:?}");
+    assert!(cost.attempts > cost.requests * 5 / 4, "the clients hedge");
+    // A clock report, a forward, two rounds, and one that stores a refusal.
+    assert!(cost.failures == 0 && cost.latency_ms_max < 6 * DISTANT.round_trip_ms);
+}
+
+#[test]
+fn reads_and_hedges_do_not_overrule_the_writer_of_a_busy_key() {
+    let cost = NewClients::start(1, DISTANT).contend_impatiently();
+    println!("{cost:?}");
+    assert!(cost.failures == 0 && cost.latency_ms_max < 10 * DISTANT.round_trip_ms);
+}
+
+#[test]
+fn hedge_passes_a_paused_proposer_from_either_data_centre() {
+    let mut clients = NewClients::start(1, DISTANT);
+    clients.run_impatient();
+    for node in [0, 1, 0, 1] {
+        let cost = clients.write_past_paused_proposer(node);
+        println!("{cost:?}");
+        assert!(cost.failures == 0 && cost.latency_ms_max < 8 * DISTANT.round_trip_ms);
     }
 }
 

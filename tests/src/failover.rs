@@ -2,6 +2,7 @@
 //!
 //! `events.rs` has the faults, `loads.rs` the applications, and `driver.rs` their driver. For each event, all loads run
 //! together on three durable nodes, each load with its own drivers. A message and a disk operation take 0.2 ms on average.
+//! `new_clients.rs` measures what hedges cost on clusters of other shapes.
 //!
 //! Invariant: the measurement begins with the fault, and the failing shard is the first replica of the hot key.
 
@@ -9,6 +10,7 @@ pub(crate) mod driver;
 mod events;
 mod links;
 mod loads;
+pub mod new_clients;
 
 use std::cell::RefCell;
 use std::rc::Rc;

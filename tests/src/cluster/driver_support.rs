@@ -12,6 +12,7 @@ use futures_util::FutureExt as _;
 
 use super::SimCluster;
 use super::history_log::{OwnedRequest, PendingCall, key_name};
+use super::options::data_centre;
 use crate::calls::PlannedCall;
 use crate::workload::HASH_SEED;
 
@@ -33,6 +34,13 @@ pub(crate) struct RecordedCall {
 impl ClientMap {
     pub(crate) fn replicas(&self, token: Token) -> &[Replica] {
         &self.replicas[token.partition(self.partition_bits).0 as usize]
+    }
+
+    /// Keeps only the replicas in the data centre of this node, in a cluster of two.
+    pub(crate) fn near(mut self, node: u32) -> ClientMap {
+        let is_near = |it: &Replica| data_centre(it.node.0 - 1, 2) == data_centre(node, 2);
+        self.replicas.iter_mut().for_each(|replicas| replicas.retain(is_near));
+        self
     }
 
     pub(crate) fn first_replica(&self, plan: &PlannedCall) -> Replica {

@@ -28,7 +28,8 @@ use annulus_engine::sim::{Rng, SimDisk, SimDiskOptions, SimExecutor, SimRuntime}
 use annulus_net::server_connection::{ConnectionOptions, ServerInfo};
 use annulus_net::wire::boots::{BootInfo, BootList};
 use annulus_net::wire::hello::{
-    FEATURE_ADD, FEATURE_DEADLINE, FEATURE_ITEMS, FEATURE_ONCE, Limits, VERSION, Welcome,
+    FEATURE_ADD, FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_ITEMS, FEATURE_ONCE, Limits, VERSION,
+    Welcome,
 };
 use annulus_node::health::Faults;
 use annulus_node::internal::{SafetyRule, ShardDirectory};
@@ -547,7 +548,11 @@ impl Host {
             shard_count,
             shard: self.address.shard,
             node,
-            features: FEATURE_ADD | FEATURE_DEADLINE | FEATURE_ONCE | FEATURE_ITEMS,
+            features: FEATURE_ADD
+                | FEATURE_DEADLINE
+                | FEATURE_GROWTH
+                | FEATURE_ONCE
+                | FEATURE_ITEMS,
             cluster,
             hash_seed,
             map_version: 1,

@@ -13,7 +13,8 @@ use annulus_client::internal::{Answer, Call, Destination, Hedger, Route, Step, r
 use annulus_engine::model::{Instant, OriginId, Token};
 use annulus_engine::sim::Rng;
 use annulus_net::wire::hello::{
-    FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_ITEMS, FEATURE_ONCE, Hello, Mode, Replica,
+    FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_HEDGE, FEATURE_HEDGED, FEATURE_ITEMS, FEATURE_ONCE,
+    Hello, Mode, Replica,
 };
 use annulus_net::wire::request::Outgoing;
 use annulus_net::wire::response::{decode_batch, decode_failure};
@@ -39,6 +40,8 @@ const CHECK_NANOS: u64 = 10 * MS;
 pub(crate) enum Release {
     /// It hedges, and repeats `lww` writes.
     Current,
+    /// It ignores the first delay that the nodes report, as the drivers of 0.5.0 do.
+    Impatient,
     /// It does not know the feature `HEDGE`.
     Earlier,
 }
@@ -86,9 +89,23 @@ impl Driver {
         credential: Vec<u8>,
         seed: u64,
     ) -> Rc<Driver> {
-        let (mut rng, map) = (Rng::new(seed), cluster.client_map());
+        Driver::with_map(cluster, cluster.client_map(), release, credential, seed)
+    }
+
+    /// A driver that uses only the replicas in this map.
+    pub(super) fn with_map(
+        cluster: &SimCluster,
+        map: ClientMap,
+        release: Release,
+        credential: Vec<u8>,
+        seed: u64,
+    ) -> Rc<Driver> {
+        let mut rng = Rng::new(seed);
         let (options, feature) = match release {
-            Release::Current => (ClientOptions::default(), FEATURE_HEDGE),
+            Release::Current => {
+                (ClientOptions::default(), FEATURE_HEDGE | FEATURE_HEDGED | FEATURE_GROWTH)
+            }
+            Release::Impatient => (ClientOptions::default(), FEATURE_HEDGE),
             Release::Earlier => (ClientOptions { hedge_percent: 0, ..ClientOptions::default() }, 0),
         };
         let mut hedger = Hedger::new((&options).into(), rng.next_u64());
@@ -148,10 +165,12 @@ impl Driver {
         let hello =
             Hello { features: self.features, credential: &self.credential, ..Hello::default() };
         for (node, links) in (0..).zip(self.nodes.borrow_mut().iter_mut()) {
-            if let Some(wall_us) =
+            if let Some((wall_us, hedge_delay_us)) =
                 links.exchange(&self.scripted, node, self.map.shard_counts[node as usize], &hello)
             {
-                self.hedger.borrow_mut().set_server_time(wall_us, self.scripted.now());
+                let hedger = &mut self.hedger.borrow_mut();
+                hedger.set_server_time(wall_us, self.scripted.now());
+                hedger.note_connection(hedge_delay_us, 0);
             }
         }
     }
@@ -323,6 +342,7 @@ impl Request<'_> {
         let plan = self.call.plan(&mut self.driver.hedger.borrow_mut(), to, now)?;
         let id = link.send(
             &self.call.request(&plan, &self.original, &mut Vec::new()),
+            plan.frame_flags(),
             now,
             self.deadline,
         )?;

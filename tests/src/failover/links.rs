@@ -80,11 +80,13 @@ impl Link {
     pub(super) fn send(
         &self,
         request: &Outgoing<'_>,
+        flags: u8,
         now: Instant,
         deadline: Instant,
     ) -> Option<u32> {
         let state = &mut *self.0.borrow_mut();
-        let id = state.wire.send(now, deadline, 0, request, &mut state.unsent).ok()?;
+        let id =
+            state.wire.send_with_flags(now, deadline, 0, flags, request, &mut state.unsent).ok()?;
         state.wire.fill_output(&mut state.unsent, usize::MAX);
         if state.outstanding.is_empty() {
             state.busy_since = now;
@@ -106,7 +108,7 @@ impl Link {
         if self.is_silent_for(PING_AFTER_NANOS, now)
             && !std::mem::replace(&mut self.0.borrow_mut().has_pinged, true)
         {
-            self.send(&Outgoing::Ping(b"probe"), now, now.after_nanos(10 * SECOND));
+            self.send(&Outgoing::Ping(b"probe"), 0, now, now.after_nanos(10 * SECOND));
         }
         let state = &mut *self.0.borrow_mut();
         let Some(socket) = &state.socket else { return false };
@@ -146,15 +148,15 @@ impl LinkState {
 }
 
 impl NodeLinks {
-    /// Sends and receives, and opens missing connections. Returns the `wall_us` of a new one.
+    /// Sends and receives, and opens missing connections. Returns the `wall_us` and `hedge_delay_us` of a new one.
     pub(super) fn exchange(
         &mut self,
         scripted: &Scripted,
         node: u32,
         shard_count: u32,
         hello: &Hello<'_>,
-    ) -> Option<u64> {
-        let (now, mut wall_us) = (scripted.now(), None);
+    ) -> Option<(u64, u32)> {
+        let (now, mut reported) = (scripted.now(), None);
         if self.is_cut_off {
             return None;
         }
@@ -165,13 +167,13 @@ impl NodeLinks {
         if let Some(link) = self.dialing.take_if(|link| link.0.borrow().welcome.is_some())
             && let Some(welcome) = &link.0.borrow().welcome
         {
-            wall_us = Some(welcome.wall_us);
+            reported = Some((welcome.wall_us, link.0.borrow().wire.hedge_delay_us()));
             self.by_shard.entry(welcome.shard).or_insert_with(|| link.clone());
         }
         if self.dialing.is_none() && !self.is_connected(shard_count) && self.next_dial <= now {
             self.dialing.insert(Link::open(scripted, node, hello)).exchange(now);
         }
-        wall_us
+        reported
     }
 
     pub(super) fn is_connected(&self, shard_count: u32) -> bool {

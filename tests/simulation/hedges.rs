@@ -348,6 +348,18 @@ fn hedge_passes_a_paused_proposer_from_either_data_centre() {
 
 #[test]
 #[ignore = "slow"]
+fn random_hedges_include_reads_and_batches() {
+    for scenario in ["hedged-batches", "distant-hedges"] {
+        let runs = run_feature_seeds(scenario);
+        let (reads, batches) = runs.iter().fold((0, 0), |(reads, batches), it| {
+            (reads + it.hedges.hedged_reads, batches + it.hedges.hedged_batches)
+        });
+        assert!(reads >= 100 && batches >= 100, "{scenario}: {reads} reads, {batches} batches");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn random_hedges_reach_every_race() {
     let runs = run_feature_seeds("hedges");
     let reached = |race: &str, count: fn(HedgeStats) -> u64| {

@@ -40,6 +40,8 @@ pub const SCENARIOS: &[Scenario] = &[
     cluster("locks", ClusterScenario::draw_locks, 0..0),
     cluster("busy-keys", ClusterScenario::draw_busy_keys, 0..0),
     cluster("hedges", ClusterScenario::draw_with_hedges, 0..32),
+    cluster("hedged-batches", ClusterScenario::draw_with_hedged_batches, 0..8),
+    cluster("distant-hedges", ClusterScenario::draw_with_distant_hedges, 0..8),
     cluster("batches", ClusterScenario::draw_with_batches, 0..8),
     cluster("register-batches", ClusterScenario::draw_with_register_batches, 0..3),
     cluster("tables", ClusterScenario::draw_with_tables, 0..20),

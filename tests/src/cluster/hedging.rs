@@ -47,6 +47,10 @@ pub struct HedgeStats {
     pub applied_twice: u64,
     /// Attempts that reached their node after their call had ended.
     pub late_attempts: u64,
+    /// Attempts of a read other than its first.
+    pub hedged_reads: u64,
+    /// Batches that were sent while another attempt was in flight.
+    pub hedged_batches: u64,
 }
 
 /// The reply to one attempt.

@@ -115,6 +115,8 @@ pub struct ClusterOptions {
     pub clients: u32,
     /// Number of further clients that hedge their writes.
     pub hedging_clients: u32,
+    /// Whether those clients also hedge their reads, and send batches.
+    pub hedges_batches: bool,
     /// Number of operators that create and drop namespaces.
     pub operators: u32,
     /// Whether there are users, among them a restricted user whose rights change.
@@ -182,6 +184,7 @@ impl ClusterOptions {
             conditions: NetworkConditions::fair(),
             clients: 0,
             hedging_clients: 0,
+            hedges_batches: false,
             operators: 0,
             users: false,
             finalized: true,

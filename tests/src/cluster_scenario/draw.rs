@@ -94,6 +94,7 @@ impl ClusterScenario {
             },
             clients: u32::try_from(rng.between(2, 6)).expect("a few"),
             hedging_clients: 0,
+            hedges_batches: false,
             operators: 0,
             users: false,
             finalized: !formats.one_in(4),

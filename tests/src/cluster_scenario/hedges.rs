@@ -1,4 +1,4 @@
-//! The scenario in which the attempts of hedged writes race with each other and with later writes.
+//! The scenarios in which the attempts of hedged writes race with each other and with later writes.
 
 use annulus_engine::sim::Rng;
 use annulus_net::wire::fields::{Level, OperationFlags};
@@ -46,6 +46,30 @@ impl ClusterScenario {
         }
         scenario.severity.fault_count = scenario.severity.fault_count.min(5);
         (scenario.chapters, scenario.nanos) = (1, rng.between(2_000, 3_000) * MS);
+        scenario
+    }
+
+    /// The same with hedged reads and batches.
+    #[must_use]
+    pub fn draw_with_hedged_batches(seed: u64) -> ClusterScenario {
+        let mut scenario = ClusterScenario::draw_with_hedges(seed);
+        scenario.options.hedges_batches = true;
+        scenario.options.mix.targets.iter_mut().for_each(|target| target.keys = 6);
+        scenario
+    }
+
+    /// The same in two data centres, where almost every hedge is sent before the first attempt can have ended.
+    #[must_use]
+    pub fn draw_with_distant_hedges(seed: u64) -> ClusterScenario {
+        let mut rng = Rng::new(seed ^ 0xD157);
+        let mut scenario = ClusterScenario::draw_with_hedged_batches(seed);
+        let options = &mut scenario.options;
+        (options.nodes, options.replicas, options.replicas_far) =
+            [(4, 3, 1), (4, 4, 2), (5, 4, 2), (6, 4, 2), (6, 6, 3)][rng.index(5)];
+        options.far_nanos = [2 * MS, 20 * MS, 40 * MS][rng.index(3)];
+        options.mix.levels = vec![Level::Default, Level::Default, Level::Each, Level::Global];
+        options.mix.deadline_ms = (300, 1_500);
+        (options.spares, scenario.kills) = (0, 0);
         scenario
     }
 }

@@ -13,7 +13,7 @@ use super::connection::Greeting;
 use super::{AttemptReply, MS, Step};
 use crate::calls::{PlannedCall, Verb};
 use crate::cluster::history_log::{OwnedRequest, PendingCall};
-use crate::cluster::{LWW, REGISTERS};
+use crate::cluster::{ClusterOptions, LWW, REGISTERS};
 use crate::history::{BoundedCall, EventId, FLOOR_KEPT_NANOS};
 
 const MARGIN_US_MAX: u64 = 100_000;
@@ -25,6 +25,7 @@ pub(super) struct Writer {
     /// Identifies it in the histories.
     pub(super) number: u32,
     pub(super) rng: Rng,
+    hedges_reads: bool,
     last_key: OnceId,
     floor: Timestamp,
     floor_lapses_at: Instant,
@@ -37,6 +38,8 @@ pub(super) enum Safeguard {
     Key { above: u64 },
     /// A cap on each attempt's timestamp.
     Cap,
+    /// It is a read.
+    ReadOnly,
     /// The call has a single attempt.
     Nothing,
 }
@@ -94,13 +97,21 @@ pub(super) struct HedgedCall {
 }
 
 impl Writer {
-    pub(super) fn new(number: u32, mut rng: Rng) -> Writer {
+    pub(super) fn new(number: u32, mut rng: Rng, options: &ClusterOptions) -> Writer {
         let last_key = OnceId { client: rng.next_u64(), number: 0 };
-        Writer { number, rng, last_key, floor: Timestamp::ZERO, floor_lapses_at: Instant(0) }
+        Writer {
+            number,
+            rng,
+            hedges_reads: options.hedges_batches,
+            last_key,
+            floor: Timestamp::ZERO,
+            floor_lapses_at: Instant(0),
+        }
     }
 
     pub(super) fn draw_safeguard(&mut self, plan: &PlannedCall) -> Safeguard {
         match (plan.namespace, plan.verb) {
+            (_, Verb::Get) if self.hedges_reads => Safeguard::ReadOnly,
             (_, Verb::Get) => Safeguard::Nothing,
             (REGISTERS, _) => Safeguard::Key { above: 0 },
             // The other writes carry only a floor, as without the option `RepeatWrites`.
@@ -202,6 +213,7 @@ impl HedgedCall {
             step.log.note_floor(step.now, bounds.floor);
             request.bounds = Some(bounds);
         }
+        step.stats.hedged_reads += u64::from(event.is_read && !self.attempts.is_empty());
         let (bounds, outcome) = (request.bounds, Outcome::Unanswered);
         self.attempts.push(Attempt {
             event,
@@ -268,7 +280,11 @@ impl HedgedCall {
     pub(super) fn ending(&self) -> Option<Ending> {
         let last_unrefused = self.attempts.iter().rposition(Attempt::may_be_applied);
         self.attempts.iter().enumerate().find_map(|(index, attempt)| match attempt.outcome {
-            Outcome::Succeeded if self.keyed.is_some() || last_unrefused == Some(index) => {
+            Outcome::Succeeded
+                if self.keyed.is_some()
+                    || attempt.event.is_read
+                    || last_unrefused == Some(index) =>
+            {
                 Some(Ending::Answered(index))
             }
             Outcome::FinalFalse => Some(Ending::Answered(index)),
@@ -317,7 +333,7 @@ impl HedgedCall {
             wall_us.max(floor.max(self.reported).wall().0) + self.margin_us.min(MARGIN_US_MAX);
         let cap = match self.safeguard {
             Safeguard::Cap => Timestamp::new(WallMicros(cap_us), 0),
-            Safeguard::Key { .. } | Safeguard::Nothing => Timestamp::MAX,
+            Safeguard::Key { .. } | Safeguard::ReadOnly | Safeguard::Nothing => Timestamp::MAX,
         };
         TimestampBounds { floor, cap }
     }

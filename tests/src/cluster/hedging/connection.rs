@@ -6,7 +6,9 @@
 use annulus_engine::model::Instant;
 use annulus_engine::sim::Rng;
 use annulus_net::client_connection::{ClientConnection, Event, Lost};
-use annulus_net::wire::hello::{FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_ONCE, Hello};
+use annulus_net::wire::hello::{
+    FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_HEDGED, FEATURE_ONCE, Hello,
+};
 use annulus_net::wire::operation::Operation;
 use annulus_net::wire::request::Outgoing;
 use annulus_node::ConnectionKey;
@@ -59,7 +61,7 @@ impl AttemptConnection {
         deadline: Instant,
         step: &mut Step<'_>,
     ) -> AttemptConnection {
-        let features = FEATURE_ONCE | FEATURE_DEADLINE | FEATURE_HEDGE;
+        let features = FEATURE_ONCE | FEATURE_DEADLINE | FEATURE_HEDGE | FEATURE_HEDGED;
         let (hello, mut out) =
             (Hello { name: "hedging", features, ..Hello::default() }, Vec::new());
         let wire = ClientConnection::new(&hello, deadline, &mut out);
@@ -75,11 +77,22 @@ impl AttemptConnection {
         }
     }
 
-    /// Must follow [`Progress::Opened`] at once.
-    pub(super) fn send(&mut self, operation: Operation<'_>, now: Instant, rng: &mut Rng) {
-        let delay = if matches!(operation, Operation::Get(_)) { 0 } else { draw_delay(rng) };
-        let (request, mut out) = (Outgoing::Operation(operation), Vec::new());
-        self.wire.send(now, self.deadline, 0, &request, &mut out).expect("the window has room");
+    /// Must follow [`Progress::Opened`] at once. Several operations are sent as a batch. `flags` are those of the frame.
+    pub(super) fn send(
+        &mut self,
+        operations: &[Operation<'_>],
+        flags: u8,
+        now: Instant,
+        rng: &mut Rng,
+    ) {
+        let only_reads = operations.iter().all(|it| matches!(it, Operation::Get(_)));
+        let (delay, mut out) = (if only_reads { 0 } else { draw_delay(rng) }, Vec::new());
+        let request = match operations {
+            [only] => Outgoing::Operation(*only),
+            _ => Outgoing::Batch(operations),
+        };
+        let sent = self.wire.send_with_flags(now, self.deadline, 0, flags, &request, &mut out);
+        sent.expect("the window has room");
         self.wire.fill_output(&mut out, usize::MAX);
         (self.stage, self.due) = (Stage::Delayed(out), now.after_nanos(delay));
     }

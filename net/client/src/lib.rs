@@ -68,8 +68,8 @@
 //!
 //! With several nodes, a node is *unresponsive* when a connection to it fails, or when a reply is overdue
 //! ([`ClientOptions::suspect_after_min`]). Scans, batches, commands and writes over 32 KiB can be slow on a healthy
-//! node, so they count only if a ping is overdue too. An overdue request that is safe to repeat goes to one more node,
-//! and new requests avoid the node.
+//! node, so they count only if a ping is overdue too. The same holds for a request whose [hedge](#hedges) is not due
+//! yet. An overdue request that is safe to repeat goes to one more node, and new requests avoid the node.
 //!
 //! The client probes such a node with random pauses of up to 6.4 s, and closes its connections if a ping is unanswered
 //! for 10 s. A node that fails repeatedly is avoided for 100 ms after it has recovered, doubling up to 6.4 s. A node is
@@ -80,7 +80,8 @@
 //!
 //! A request that is safe to repeat is also sent to the next replica when it takes more than about twice the usual
 //! time, and new requests then avoid the slow shard. Such *hedges* have a budget ([`ClientOptions::hedge_percent`]),
-//! except those that leave a silent or slow shard for a responsive one.
+//! except those that leave a silent or slow shard for a responsive one. The usual time is measured for each namespace,
+//! consistency level and request size. After a needless hedge, the client waits longer for at least 100 requests.
 //!
 //! Below format version 5, only gets are hedged, once they are slower than 97% of the recent ones. These hedges use the
 //! upper half of the retry budget, and stop for 1 s after a `BUSY` reply.

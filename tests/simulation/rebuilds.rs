@@ -285,7 +285,7 @@ fn lose_both_copies_in(
     cluster.drive(30 * SECOND);
 }
 
-/// Node 0 waited for a replica that had the writes of node 1, and the others waited for its damaged block.
+/// No replica has the writes of node 1, and the others cannot read the damaged block of node 0.
 #[test]
 fn rebuild_ends_if_the_coordinator_has_lost_the_only_other_copy() {
     for origin in [0, 1] {
@@ -309,7 +309,7 @@ fn damage_and_a_lost_drive_revert_no_linearizable_key_until_the_loss_is_accepted
     }
 }
 
-/// The rebuild waited for a repair of each key, which required the vote of the damaged replica.
+/// The rebuild must not depend on the vote of the damaged replica.
 #[test]
 fn linearizable_keys_are_rebuilt_from_the_only_other_replica() {
     let options = ClusterOptions { has_cache: false, ..options(1, 2, REGISTERS) };
@@ -460,7 +460,7 @@ fn write_of_a_damaged_coordinator_survives_the_rebuild_of_its_other_replica() {
     check(&mut cluster, options);
 }
 
-/// Each rebuild waited for a repair of the keys, which required the vote of the other damaged replica.
+/// Neither rebuild may depend on the vote of the other damaged replica.
 #[test]
 fn same_linearizable_keys_are_rebuilt_on_two_replicas_and_revert_only_if_accepted() {
     for has_third_copy in [true, false] {
@@ -861,4 +861,10 @@ fn damage_one_of_two_hints(is_other_coordinator: bool) {
     let read = events(&cluster, LWW).last().expect("the read");
     assert!(read.reading().is_some_and(|it| !it.values.is_empty()), "{read:?}");
     check(&mut cluster, options);
+}
+
+/// Two nodes stay damaged for 50 s, so the back-off of the catch-ups between them would outlast their rebuilds.
+#[test]
+fn catch_up_resumes_when_a_long_rebuild_ends() {
+    annulus_tests::scenarios::Scenario::named("holes").run(7_540_013);
 }

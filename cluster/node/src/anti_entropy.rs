@@ -12,7 +12,7 @@ pub(crate) mod missed_writes;
 mod renewal;
 pub(crate) mod streaming;
 
-use annulus_cluster::anti_entropy::Census;
+use annulus_cluster::anti_entropy::{Census, Tracking};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, PartitionId, Timestamp};
 use annulus_engine::runtime::Runtime;
@@ -23,6 +23,7 @@ use crate::anti_entropy::streaming::catch_up::CatchUp;
 use crate::anti_entropy::streaming::rebuild::Rebuild;
 use crate::context::view::View;
 use crate::context::{Context, Network};
+use crate::health::Fault;
 use crate::lifecycle::SafetyRule;
 use crate::membership::rebalance::moves::Moves;
 use crate::metadata::upgrade::Feature;
@@ -110,6 +111,7 @@ impl AntiEntropy {
             *next_check = cx.now.after_nanos(REST_NANOS);
             next_fallback.get_or_insert(PartitionId(0));
             gaps.begin(cx, tracking);
+            end_back_offs(cx, tracking);
         }
         let mut done = Vec::new();
         if let Some(first) = *next_fallback {
@@ -166,6 +168,15 @@ impl AntiEntropy {
         // The log could not take the split when the topology arrived.
         is_check_due && cx.schema.map().is_some_and(|map| map.splits > cx.map.partitioning().splits)
     }
+}
+
+/// Catch-ups fail while either side is damaged. Their back-off would otherwise outlast the rebuild by up to a minute.
+fn end_back_offs<D: Disk, R: Runtime>(cx: &Context<D, R>, tracking: &mut Tracking) {
+    let has_holes = !cx.store.unknown_ranges().is_empty();
+    tracking.follow_damage(&|partition, helper| {
+        let token = partition.range(cx.map.partition_bits()).first;
+        has_holes || cx.reported_faults(helper, token).contains(Fault::Damaged)
+    });
 }
 
 /// Hints that this shard still holds for others, and how far behind the present it is complete.

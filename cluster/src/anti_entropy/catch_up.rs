@@ -97,9 +97,12 @@ struct ActiveCatchUp {
     is_received: bool,
 }
 
+#[derive(Default)]
 struct Failed {
     times: u32,
     until: Instant,
+    /// Whether this replica or the helper was damaged at the last check.
+    is_damaged: bool,
 }
 
 /// A catch-up to start.
@@ -347,10 +350,21 @@ impl Tracking {
             self.catch_up.failed.remove(&key);
             return;
         }
-        let times = self.catch_up.failed.get(&key).map_or(0, |failed| failed.times);
-        let pause = self.options.back_off_min.saturating_mul(1 << times.min(20));
-        let until = now.after_nanos(pause.min(self.options.back_off_max));
-        self.catch_up.failed.insert(key, Failed { times: times + 1, until });
+        let failed = self.catch_up.failed.entry(key).or_default();
+        let pause = self.options.back_off_min.saturating_mul(1 << failed.times.min(20));
+        failed.until = now.after_nanos(pause.min(self.options.back_off_max));
+        failed.times += 1;
+    }
+
+    /// Ends the back-off of the catch-ups that damage no longer hinders. `is_damaged` is whether this replica or that helper
+    /// has damage in the partition.
+    #[doc(hidden)]
+    pub fn follow_damage(&mut self, is_damaged: &impl Fn(PartitionId, NodeId) -> bool) {
+        self.catch_up.failed.retain(|(partition, helper), failed| {
+            let was_damaged =
+                std::mem::replace(&mut failed.is_damaged, is_damaged(*partition, *helper));
+            failed.is_damaged || !was_damaged
+        });
     }
 
     /// Records whether the disk is full. Catch-ups fail while it is, so their back-off ends when space returns.

@@ -480,6 +480,56 @@ fn disturbed_restore_fails_and_leaves_its_marker() {
     node.await_log("deletion of all keys was requested");
 }
 
+/// Requests that it has prepared for any namespace could revive keys that were deleted after the other restore.
+#[test]
+#[ignore = "slow"]
+fn superseded_restore_names_every_namespace() {
+    let dir = scratch();
+    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
+    for name in ["a", "b"] {
+        run(&node, &format!("ns create {name}"));
+        fill(&node, name, 20_000, "v");
+        run(&node, &format!("ns create new-{name} {THROTTLED}"));
+    }
+    run(&node, &format!("backup {}", text(&target)));
+    let line = ["restore", text(&target), "--ns", "a=new-a", "--ns", "b=new-b"];
+    let mut command = Command::new(binary());
+    command.args(line).args(["--addr", &node.client.to_string()]).env_clear();
+    let mut frozen = Background(command.stderr(Stdio::piped()).spawn().unwrap());
+    frozen.pause_restore(&node, "new-a");
+    run(&node, "ns set new-b --max-requests-per-second 0");
+    let _ = node.cli(&line).expect_code(0);
+    frozen.signal(libc::SIGCONT);
+    let stderr = std::io::read_to_string(frozen.0.stderr.take().unwrap()).unwrap();
+    assert_eq!(frozen.0.wait().unwrap().code(), Some(1), "{stderr}");
+    assert!(stderr.contains("the namespaces `new-a`, `new-b` are incomplete"), "{stderr}");
+}
+
+/// A marker in a complete namespace would let a later restore revive its deleted keys.
+#[test]
+#[ignore = "slow"]
+fn restore_that_is_overtaken_before_it_writes_leaves_no_marker() {
+    let dir = scratch();
+    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
+    for name in ["a", "b", "new-a", "new-b"] {
+        run(&node, &format!("ns create {name}"));
+    }
+    fill(&node, "a", 10, "v");
+    run(&node, &format!("backup {}", text(&target)));
+    // The quota delays the marking, so the test can write between the inspection and the check for keys.
+    run(&node, "ns set new-a --max-requests-per-second 1");
+    let line = ["restore", text(&target), "--ns", "a=new-a", "--ns", "b=new-b"];
+    let mut restore = Background::start(binary(), &node, &line);
+    let [first, second] = ["new-a", "new-b"].map(|name| node.client().namespace(name).unwrap());
+    eventually("the other namespace is marked", LONG, || second.get(MARKER).unwrap().is_some());
+    restore.signal(libc::SIGSTOP);
+    run(&node, "ns set new-a --max-requests-per-second 0");
+    eventually("a client writes", LONG, || first.put(b"other", b"v").is_ok());
+    restore.signal(libc::SIGCONT);
+    assert_eq!(restore.0.wait().unwrap().code(), Some(1));
+    assert_eq!([first.get(MARKER).unwrap(), second.get(MARKER).unwrap()], [None, None]);
+}
+
 #[test]
 #[ignore = "slow"]
 fn restore_says_why_it_waits_and_keeps_what_clients_write_meanwhile() {
@@ -647,7 +697,6 @@ fn backup_survives_the_restart_of_a_node_while_it_copies() {
     assert_eq!(export(&other), export(&first));
 }
 
-/// The backup waited two minutes for the node to return.
 #[test]
 #[ignore = "slow"]
 fn backup_does_not_wait_for_a_node_that_is_decommissioned_while_it_copies() {

@@ -18,9 +18,10 @@ use annulus_net::client::{
 use annulus_net::wire::status::{Class, Status};
 use annulus_net::wire::{Condition, Level, OperationFlags, Ttl, scan};
 use annulus_node::commands::{AdminCommand, Command, ItemsCreation, NsChange, QuotaChange};
-use annulus_node::metadata::namespaces::{Mode, QuotaSettings, Settings};
+use annulus_node::metadata::namespaces::{Mode, QuotaSettings, Refusal, Settings};
 use serde_json::Value;
 
+use super::cluster::monotonic_now;
 use super::history::StoredNamespace;
 use super::observer::SurplusValue;
 use super::patience::{Patience, is_transient};
@@ -41,6 +42,8 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const FIRST_WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 /// The timeout of a read of all replicas. A read of a quorum follows it.
 const READ_ALL_TIMEOUT: Duration = Duration::from_secs(8);
+/// A read of the marker that has taken this long is repeated.
+const MARKER_READ_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// A key of the backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -262,7 +265,9 @@ async fn create(
         };
         send_command::<Value>(client, &command, REQUEST_TIMEOUT).await.map(drop)
     };
+    let exists = Refusal::Exists(name.to_owned()).to_string();
     match send(stored.separate).await {
+        Err(BackupError::Failed(reason)) if reason == exists => Err(overtaken_error(name)),
         // The cluster may have no free set of partitions, or an older format version. The data matters more.
         Err(refusal) if stored.separate => {
             send(false).await?;
@@ -282,6 +287,44 @@ pub(super) fn lacks_data_centre(client: &Client, settings: &Settings) -> bool {
     wanted.any(|dc| welcome.nodes.iter().all(|node| node.place.dc != *dc))
 }
 
+/// Fails unless all markers are still those of this restore. The error names every namespace that is affected.
+pub(super) async fn check_markers(
+    destinations: impl Iterator<Item = &Destination>,
+    run: &str,
+) -> Result<()> {
+    let (mut changed, mut has_written) = (Vec::new(), false);
+    for destination in destinations {
+        has_written |= destination.has_written.get();
+        if !destination.is_own(run).await? {
+            changed.push(destination.namespace.name());
+        }
+    }
+    match changed.first() {
+        None => Ok(()),
+        Some(_) if has_written => Err(interference_error(&changed)),
+        Some(name) => Err(overtaken_error(name)),
+    }
+}
+
+fn interference_error(names: &[&str]) -> BackupError {
+    let (subject, pronoun, argument) = match names {
+        [name] => (format!("namespace `{name}` is"), "it", *name),
+        _ => (format!("namespaces `{}` are", names.join("`, `")), "them", "NAME"),
+    };
+    BackupError::Negative(format!(
+        "the {subject} incomplete: a client or another restore has changed {pronoun} during this restore, and keys that \
+         were deleted meanwhile may have returned. Stop the other writers, run `annulus ns truncate {argument}`, and \
+         restore {pronoun} again. To keep the data as it is, delete the key `annulus:restore-in-progress` instead"
+    ))
+}
+
+fn overtaken_error(name: &str) -> BackupError {
+    BackupError::Negative(format!(
+        "a client or another restore has changed the namespace `{name}` since this restore began, so no key was \
+         restored. Check its contents, or restore it under another name with `--ns`"
+    ))
+}
+
 async fn read_marker(namespace: &Namespace, patience: &Patience) -> Result<Read> {
     let read = async || namespace.read(marker_key(namespace.id()), &ReadOptions::default()).await;
     patience.retry(namespace.name(), read).await
@@ -290,21 +333,24 @@ async fn read_marker(namespace: &Namespace, patience: &Patience) -> Result<Read>
 impl Destination {
     /// Marks the namespace as incomplete. `run` identifies this restore.
     pub(super) async fn mark(&self, run: &str) -> Result<()> {
-        let was_marked = !read_marker(&self.namespace, &self.patience).await?.values.is_empty();
-        self.put_marker(run).await?;
-        // Keys may have arrived since the namespace was inspected: from another restore, or at a
-        // replica that was behind.
-        if self.state == State::Marked || self.count_keys().await?.is_empty() {
+        let is_marked = !read_marker(&self.namespace, &self.patience).await?.values.is_empty();
+        // Since the inspection, another restore may have begun or finished, and keys may have reached a replica that was
+        // behind.
+        if is_marked == (self.state == State::Marked) {
+            self.put_marker(run).await?;
+            if is_marked || self.count_keys().await?.is_empty() {
+                return Ok(());
+            }
+        }
+        Err(overtaken_error(self.namespace.name()))
+    }
+
+    /// Removes the marker that this restore has added, if it has sent no key.
+    pub(super) async fn withdraw(&self, run: &str) -> Result<()> {
+        if self.state == State::Marked || !self.is_own(run).await? {
             return Ok(());
         }
-        if was_marked {
-            return Err(self.interference_error());
-        }
-        self.unmark(self.marker_context().await?).await?;
-        Err(BackupError::Negative(format!(
-            "the namespace `{}` already contains keys; restore it under another name with `--ns`",
-            self.namespace.name()
-        )))
+        self.unmark(self.marker_context().await?).await
     }
 
     async fn put_marker(&self, value: &str) -> Result<()> {
@@ -325,25 +371,24 @@ impl Destination {
         self.has_written.set(true);
     }
 
-    /// Fails unless the marker is still that of this restore.
-    pub(super) async fn check_marker(&self, run: &str) -> Result<()> {
-        let values = read_marker(&self.namespace, &self.patience).await?.values;
-        if !values.is_empty() && values.iter().all(|it| it.value == run.as_bytes()) {
-            return Ok(());
+    /// Whether the marker is still that of this restore.
+    async fn is_own(&self, run: &str) -> Result<bool> {
+        let began = monotonic_now();
+        let mut values = read_marker(&self.namespace, &self.patience).await?.values;
+        // This process may have been frozen while the reply was waiting.
+        if began.elapsed() >= MARKER_READ_AGE_MAX {
+            values = read_marker(&self.namespace, &self.patience).await?.values;
         }
+        let is_own = !values.is_empty() && values.iter().all(|it| it.value == run.as_bytes());
         // Keys of this restore may have arrived since. A restore that has taken over must fail too.
-        if self.has_written.get() {
+        if !is_own && self.has_written.get() {
             self.put_marker(&format!("abandoned {run}")).await?;
         }
-        Err(self.interference_error())
+        Ok(is_own)
     }
 
     fn interference_error(&self) -> BackupError {
-        BackupError::Negative(format!(
-            "the namespace `{0}` is incomplete: a client or another restore has changed it during this restore. Stop them, \
-             run `annulus ns truncate {0}`, and restore it again",
-            self.namespace.name()
-        ))
+        interference_error(&[self.namespace.name()])
     }
 
     /// What [`Destination::unmark`] needs.
@@ -409,8 +454,6 @@ impl Destination {
 
     /// Writes the values that the namespace does not have.
     pub(super) async fn write(&self, run: &str, mut items: Vec<Item>) -> Result<()> {
-        self.check_marker(run).await?;
-        self.note_written();
         if self.mode == Mode::Lww {
             items.iter_mut().for_each(|it| drop(it.values.drain(..it.values.len() - 1)));
         }
@@ -448,6 +491,11 @@ impl Destination {
                 puts.flat_map(|(item, options)| item.into_puts(options)).collect();
             let is_brief = self.mode == Mode::Lww && !is_retry;
             let timeout = if is_brief { FIRST_WRITE_TIMEOUT } else { REQUEST_TIMEOUT };
+            // Another restore can take over during the reads above, or the pause before a retry.
+            if !self.is_own(run).await? {
+                return Err(self.interference_error());
+            }
+            self.note_written();
             let results = self.namespace.batch(&operations, Some(timeout)).await;
             let (mut failed, mut cause, mut surplus) = (vec![false; count], None, Vec::new());
             // Some of a key's siblings may have been written.

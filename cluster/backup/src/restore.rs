@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_engine::model::NamespaceId;
 use annulus_net::client::Client;
 use annulus_node::commands::LoadOrder;
-use futures_util::future::LocalBoxFuture;
-use futures_util::future::try_join_all;
+use futures_util::future::{LocalBoxFuture, join_all, try_join_all};
 use indicatif::ProgressBar;
 
 use super::cluster::expiry_time;
@@ -34,6 +34,9 @@ use super::share::Share;
 use super::target::Target;
 use super::walk::Walk;
 use super::{BackupError, Connector, Result, backup_error, random_number};
+
+/// For the check of the markers after a restore has failed. The cluster may be unavailable.
+const LAST_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What was restored.
 #[derive(Clone, Debug, Default)]
@@ -109,6 +112,9 @@ async fn execute_plan(
         }
         let walk = loading.walk(sources.insert(open(Share::ALL).await?)).await?;
         check_resumable(&client, &walk, plan, &resumed).await?;
+        patience.observer.notice(
+            "resuming an interrupted restore; keys that clients have deleted since it began are restored again",
+        );
     }
     // Damage that prevents the restore is found here, before anything is written.
     let loaders = match loaders {
@@ -142,10 +148,18 @@ async fn execute_plan(
             load_on_nodes(loading, loaders, &states, &run, open).await
         }
     };
+    // After an error, requests may still have arrived, also for other namespaces.
+    let checking = destination::check_markers(to_fill(), &run);
+    if loaded.is_ok() {
+        checking.await.map_err(with_resume_advice)?;
+    } else if let Ok(Err(error @ BackupError::Negative(_))) =
+        tokio::time::timeout(LAST_CHECK_TIMEOUT, checking).await
+    {
+        return Err(error);
+    }
     let (loaded, keys_loaded_by_nodes) = loaded.map_err(with_resume_advice)?;
     let inexact = loaded.damaged_namespaces(plan);
     let Loaded { keys, bytes, marked, damaged_nodes, overfull_keys, client_keys, .. } = loaded;
-    try_join_all(to_fill().map(|it| it.check_marker(&run))).await.map_err(with_resume_advice)?;
     let listed = settings::list(&client).await.map_err(with_resume_advice)?;
     let lacking = plan.backup.incomplete_namespaces();
     let (incomplete, others): (Vec<_>, Vec<_>) =
@@ -234,13 +248,23 @@ async fn create_and_mark(
         first.push(rest.remove(0));
     }
     let mut destinations = Destinations::new();
-    for wanted in [first, rest] {
-        let opened = destination::open(client, patience, wanted).await?;
-        let to_fill = opened.values().filter(|it| it.state != State::Occupied);
-        try_join_all(to_fill.map(|it| it.mark(run))).await?;
-        destinations.extend(opened);
+    let marking = async {
+        for wanted in [first, rest] {
+            let opened = destination::open(client, patience, wanted).await?;
+            let to_fill = opened.values().filter(|it| it.state != State::Occupied);
+            // A request that was cancelled could still write its marker.
+            let results = join_all(to_fill.map(|it| it.mark(run))).await;
+            destinations.extend(opened);
+            results.into_iter().try_for_each(|result| result)?;
+        }
+        Ok(())
+    };
+    let marked = marking.await;
+    // The namespaces may be complete, and a marker would let a later restore write to them.
+    if let Err(BackupError::Negative(_)) = marked {
+        try_join_all(destinations.values().map(|it| it.withdraw(run))).await?;
     }
-    Ok(destinations)
+    marked.map(|()| destinations)
 }
 
 fn with_resume_advice(error: BackupError) -> BackupError {

@@ -31,7 +31,7 @@ pub use crate::health::faults::{Fault, Faults, Outage};
 use crate::health::quorums::{Blocker, Outcome, Quorums};
 pub use crate::health::traffic::Traffic;
 use crate::metadata::namespaces::losses::LossCause;
-use crate::metadata::namespaces::{Namespace, Schema};
+use crate::metadata::namespaces::{Mode, Namespace, Schema};
 
 /// Most nodes or namespaces that a sentence lists.
 const LISTED_MAX: usize = 8;
@@ -139,7 +139,12 @@ pub fn assess(topology: &Topology, schema: &Schema, nodes: &[NodeCondition]) -> 
     let has_shrunk = schema.map().is_some_and(|map| map.removed_at > 0);
     let health_of = |(namespace, (name, outcome)): (&Namespace, &(&str, Outcome))| {
         let missing = if has_shrunk { namespace.n.saturating_sub(outcome.replicas_min) } else { 0 };
-        Some((namespace_health(name, outcome, missing)?, outcome.is_affected()))
+        let health = namespace_health(name, outcome, missing)?;
+        // Its quorums say nothing while a loss makes its keys unavailable.
+        let is_withheld = namespace.mode == Mode::Linearizable
+            && health.state == HealthState::Degraded
+            && schema.reverting_loss().is_some();
+        Some((health, outcome.is_affected() && !is_withheld))
     };
     let mut found: Vec<_> = schema.iter().zip(&outcomes).filter_map(health_of).collect();
     found.sort_by_key(|(it, _)| std::cmp::Reverse(it.state));

@@ -48,7 +48,9 @@ fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
         }
         Fault::DiskFailed => "read its log, and check its disk: dmesg, smartctl -a",
         Fault::DiskSlow => "check its disk and what else uses it: iostat -x 1, smartctl -a",
-        Fault::Incomplete => "keep all other nodes running until it has caught up",
+        Fault::Incomplete => {
+            "keep all other nodes running, with correct clocks, until it has caught up"
+        }
         Fault::Damaged => {
             "wait for the rebuild from other replicas, or restore a backup if there are none. The rebuild can require \
              that all nodes are up, and that `annulus finalize` has completed an upgrade"

@@ -353,13 +353,22 @@ impl ClusterStatus {
         let is_last_in_dc = membership.data_centres.contains(&node.dc)
             && staying().filter(|row| row.dc == node.dc).count() == 1;
         let is_needed = is_last_in_dc || staying().count() == usize::from(membership.replicas_max);
+        // The join of an empty node is refused if linearizable keys could then revert.
+        let or_recover = match self.nodes_with_lost_data().is_empty() {
+            true => "",
+            false => {
+                ". If that is refused because another node has lost data too: annulus recover --force"
+            }
+        };
         Some(match is_needed {
-            false => format!("start it; if it will not come back: annulus replace {id}"),
+            false => {
+                format!("start it; if it will not come back: annulus replace {id}{or_recover}")
+            }
             true if self.is_half_lost(membership) => recover(),
             true => format!(
                 "start it. If its disk is lost, start it with an empty data directory and `join`, and run \
                  `annulus init --replace` if its log asks for that. If its host is lost, first add a node in {} \
-                 ({ADD_NODE}), and then: annulus replace {id}",
+                 ({ADD_NODE}), and then: annulus replace {id}{or_recover}",
                 node.dc
             ),
         })

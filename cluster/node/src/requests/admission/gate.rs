@@ -83,8 +83,8 @@ impl Obstacle {
             )
             .retry_after(OBSTACLE_RETRY_MS),
             Obstacle::ClockOff(micros) => {
-                let what = "cannot write: this node's clock is off from the other nodes' clocks; fix its \
-                     time synchronisation (`annulus status` shows the offset)";
+                let what = "cannot write: the clock of the node that has run this request is off from the other nodes' \
+                     clocks; `annulus status` names that node; fix its time synchronisation";
                 Failure::new(Status::CLOCK_SKEW, what).detail(micros)
             }
         }

@@ -49,6 +49,9 @@ const EXTRA_KEYS: usize = 256;
 /// How often a page leaves a late replica for another one. It waits twice as long each time.
 const LATE_ATTEMPTS_MAX: u8 = 6;
 
+const UNACCEPTED_LOSS: &str = "cannot read linearizable keys: damage may have lost writes, and that loss has not been \
+                               accepted; follow the advice of `annulus status`";
+
 /// Error message when too few replicas are left.
 fn no_quorum(request: &PageRequest) -> &'static str {
     match request.flags & RANGE {
@@ -77,7 +80,12 @@ pub(super) fn pause_or_refuse<D: Disk, R: Runtime>(
     let is_any_down = replicas.iter().any(|node| !cx.can(*node, PRESENT, None));
     // The node that requests a replica's page may have another replica to use.
     if is_any_down || retry_at > retry_until || request.is_part_of_quorum() {
-        let what = no_quorum(&request);
+        let is_linearizable =
+            cx.schema.get(request.namespace).is_some_and(|it| it.mode == Mode::Linearizable);
+        let what = match is_linearizable && cx.schema.reverting_loss().is_some() {
+            true => UNACCEPTED_LOSS,
+            false => no_quorum(&request),
+        };
         return cx.refuse_later(request.origin, Failure::new(Status::UNAVAILABLE, what));
     }
     let pause = cx.pause_for(PAGE_RETRY_NANOS);

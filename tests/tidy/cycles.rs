@@ -23,7 +23,7 @@ const KNOWN_CYCLES: &[&str] = &[
     "engine/src/sstable/: pages rebuild resident table",
     "engine/src/tables/: arcs layout",
     "net/python/src/: arguments errors keys values",
-    "net/client/src/client/: connect fork link map nodes once order pool workers",
+    "net/client/src/client/: connect fork link map nodes order pool workers",
     "net/src/driver/: connection connections tcp",
     "net/src/server_connection/: deadlines replies",
     "net/wire/src/: batch changes hello operation plain range request response scan",

@@ -10,6 +10,7 @@ pub mod causality;
 mod compat;
 pub mod context;
 pub mod crc;
+mod hedge_delay;
 mod hole;
 #[doc(hidden)]
 pub mod internal;

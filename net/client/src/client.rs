@@ -13,9 +13,7 @@ mod add;
 mod addresses;
 mod at_exit;
 mod background;
-mod batch_once;
 mod blocking;
-mod budget;
 mod ca_file;
 mod changes;
 mod choice;
@@ -28,7 +26,6 @@ mod exit;
 mod fork;
 mod handshake;
 mod health;
-mod hedge;
 mod identity;
 mod items;
 mod latch;
@@ -40,7 +37,6 @@ mod metrics;
 mod modes;
 mod namespace;
 mod nodes;
-mod once;
 mod order;
 mod page_stream;
 #[doc(hidden)]
@@ -53,7 +49,6 @@ mod range;
 mod reactor;
 mod rejection;
 mod resend;
-mod retry;
 mod scan;
 mod slots;
 mod stream;
@@ -76,8 +71,7 @@ use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll, Wake, Waker};
 use std::time::Duration;
 
-use annulus_model::{Instant, Token};
-use annulus_wire::fields::Version;
+use annulus_model::Instant;
 use annulus_wire::hello::Welcome;
 use annulus_wire::request::{Admin, Outgoing};
 use futures_channel::oneshot;
@@ -100,13 +94,14 @@ pub use types::{
 };
 pub use watch::{BlockingWatch, Watch};
 
+use crate::hedging::Subject;
 pub use annulus_wire::login::Login;
 use fork::Owner;
 use health::Kind;
 use identity::Identity;
 use link::{Answer, Flush};
 use pool::Pool;
-use race::{Attempts, RequestSpec};
+use race::RequestSpec;
 use target::too_big;
 
 /// How a client proves who it is, and whom it trusts.
@@ -141,21 +136,11 @@ pub struct Client {
     owner: Arc<Owner>,
 }
 
-/// Effect of executing a request twice.
+/// Whether an operation changes anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Effect {
-    /// None: reads.
     None,
-    /// None: writes with a once-id, which are applied once.
-    Once,
-    /// As `Once`, with the condition that the key is absent. If it is not, that does not settle an
-    /// earlier copy: the key may be deleted before that one is executed.
-    OnceIfAbsent,
-    /// As `Again`, with the condition that the key has this version. The answer of a node that has
-    /// not received that version yet does not count.
-    Versioned(Version),
-    /// It would be applied again.
-    Again,
+    Write,
 }
 
 impl Client {
@@ -283,7 +268,7 @@ impl Client {
     /// [`Error`] if it is not answered.
     pub async fn ping(&self) -> Result<Duration> {
         let start = self.pool.timer.clock.now();
-        self.call(None, Kind::Long, &Outgoing::Ping(b"ping"), Effect::None, None).await?;
+        self.call(&Outgoing::Ping(b"ping"), Subject::Query, None).await?;
         Ok(Duration::from_nanos(self.pool.timer.clock.now().nanos_since(start)))
     }
 
@@ -292,7 +277,7 @@ impl Client {
     /// # Errors
     /// [`Error`]
     pub async fn stats(&self) -> Result<String> {
-        let answer = self.call(None, Kind::Long, &Outgoing::Stats, Effect::None, None).await?;
+        let answer = self.call(&Outgoing::Stats, Subject::Query, None).await?;
         json(answer)
     }
 
@@ -310,7 +295,7 @@ impl Client {
             return Err(too_big("command", annulus_wire::request::COMMAND_SIZE_MAX));
         }
         let request = Outgoing::Admin(Admin { command, json: json_arguments });
-        json(self.call(None, Kind::Long, &request, Effect::Again, timeout).await?)
+        json(self.call(&request, Subject::Command, timeout).await?)
     }
 
     /// As [`Client::admin`], for commands that change nothing and answer with bytes.
@@ -324,7 +309,7 @@ impl Client {
         timeout: Option<Duration>,
     ) -> Result<Vec<u8>> {
         let request = Outgoing::Admin(Admin { command, json: json_arguments });
-        Ok(self.call(None, Kind::Long, &request, Effect::None, timeout).await?.body)
+        Ok(self.call(&request, Subject::Query, timeout).await?.body)
     }
 
     fn deadline(&self, timeout: Option<Duration>) -> Instant {
@@ -362,18 +347,18 @@ impl Client {
         .await
     }
 
-    /// Sends a request and waits for its answer.
+    /// Sends a request without a key, and waits for its answer.
     async fn call(
         &self,
-        token: Option<Token>,
-        kind: Kind,
         request: &Outgoing<'_>,
-        effect: Effect,
+        subject: Subject,
         timeout: Option<Duration>,
     ) -> Result<Answer> {
         let client = self.local()?;
-        let spec = RequestSpec { token, request, effect, kind, deadline: client.deadline(timeout) };
-        client.in_this_process(effect, pin!(client.settle(&spec, Attempts::default()))).await?
+        let deadline = client.deadline(timeout);
+        let spec = RequestSpec { token: None, request, subject, kind: Kind::Long, deadline };
+        let effect = if subject == Subject::Command { Effect::Write } else { Effect::None };
+        client.in_this_process(effect, pin!(client.settle(&spec))).await?
     }
 }
 

@@ -1,15 +1,17 @@
-//! The decisions of a driver whose nodes offer the feature `HEDGE`: when to send another attempt, to which replica,
-//! with which flags and bounds, and which reply ends a call. See "Rules for drivers" in `docs/reference/protocol.md`.
+//! The decisions of a driver: when to send another attempt, to which replica, with which flags and bounds, and which
+//! reply ends a call. The features of each connection are an input. See "Rules for drivers" in
+//! `docs/reference/protocol.md`.
 //!
 //! A [`Call`] follows one request through its attempts, and a [`Hedger`] contains what the calls of a client share.
 //!
-//! Invariant: no clock, randomness or I/O, so `client/race/hedged.rs` and the simulation run the same code.
+//! Invariant: no clock, randomness or I/O, so `client/race.rs` and the simulation run the same code.
 
 mod bounds;
 mod call;
 mod delay;
 mod entry;
 mod ids;
+mod retry;
 mod slow;
 #[cfg(test)]
 mod tests;
@@ -20,13 +22,17 @@ use annulus_wire::response::{Failure, encode_failure};
 use annulus_wire::status::Status;
 
 pub use call::{Call, Destination, Plan, Step};
+pub use entry::Subject;
+pub use retry::{Cost, NoRetry, Pause, Retry, RetryWindow};
 
 const MS: u64 = 1_000_000;
 /// Cost of a hedge in the budget. An answered call earns [`HedgeOptions::percent`], so by default a fiftieth.
 const HEDGE_COST: u64 = 250;
+/// The same on a connection without the feature `HEDGE`.
+const EARLIER_HEDGE_COST: u64 = 100;
 const BUDGET_MAX: u64 = 20 * HEDGE_COST;
 /// Only stuck attempts may use this part of the budget, so that jitter on all nodes cannot hold up a failover. A new
-/// client has only this part.
+/// client has this part, and one more hedge.
 const BUDGET_RESERVE: u64 = 10 * HEDGE_COST;
 
 /// A connection on which an attempt was sent.
@@ -109,7 +115,7 @@ impl<C: Connection> Hedger<C> {
             repeats_writes: false,
             options,
             delays: delay::Delays::new(options.delay_nanos_min),
-            budget: BUDGET_RESERVE,
+            budget: BUDGET_RESERVE + HEDGE_COST,
             slow: slow::SlowShards::new(),
             timestamps: bounds::Timestamps::default(),
             ids: ids::WriterIds::new(first_writer),
@@ -119,6 +125,11 @@ impl<C: Connection> Hedger<C> {
     /// Records the `wall_us` of a HELLO reply.
     pub fn set_server_time(&mut self, wall_us: u64, now: Instant) {
         self.timestamps.set_wall(wall_us, now);
+    }
+
+    /// The estimate of that clock, in microseconds since 2024.
+    pub(crate) fn server_time_us(&self, now: Instant) -> u64 {
+        self.timestamps.wall_us(now)
     }
 
     /// Records the `hedge_delay_us` of a new connection, and the time that it took to open.
@@ -151,8 +162,9 @@ impl<C: Connection> Hedger<C> {
     }
 
     /// Pays for a hedge, unless that would leave less than `reserve`.
-    fn pay(&mut self, reserve: u64) -> bool {
-        let left = self.budget.checked_sub(HEDGE_COST).filter(|left| *left >= reserve);
+    fn pay(&mut self, route: &Route, reserve: u64) -> bool {
+        let cost = if route.has_feature { HEDGE_COST } else { EARLIER_HEDGE_COST };
+        let left = self.budget.checked_sub(cost).filter(|left| *left >= reserve);
         left.map(|left| self.budget = left).is_some()
     }
 }

@@ -83,8 +83,7 @@
 //! except those that leave a silent or slow shard for a responsive one. The usual time is measured for each namespace,
 //! consistency level and request size. After a needless hedge, the client waits longer for at least 100 requests.
 //!
-//! Below format version 5, only gets are hedged, once they are slower than 97% of the recent ones. These hedges use the
-//! upper half of the retry budget, and stop for 1 s after a `BUSY` reply.
+//! Below format version 5, only gets are hedged, and slow shards are not avoided.
 //!
 //! # Conditional writes
 //!
@@ -160,7 +159,8 @@ pub use compat::UnreachableCause;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::hedging::{
-        Answer, Call, Connection, Destination, HedgeOptions, Hedger, Plan, Route, Step, replica_set,
+        Answer, Call, Connection, Cost, Destination, HedgeOptions, Hedger, NoRetry, Pause, Plan,
+        Retry, RetryWindow, Route, Step, Subject, replica_set,
     };
 }
 

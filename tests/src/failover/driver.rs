@@ -1,15 +1,19 @@
 //! A simulated driver: the Rust client's own [`Call`] and [`Hedger`], on scripted connections.
 //!
-//! Invariant: every hedge, route, flag and bound is their decision. This file adds the pauses and the budget of retries,
-//! with the protocol's defaults. The map never changes, and only replicas are used.
+//! Invariant: every hedge, route, flag, bound, retry and pause is their decision. The map never changes, and only
+//! replicas are used.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::task::Poll;
+use std::time::Duration;
 
 use annulus_client::ClientOptions;
-use annulus_client::internal::{Answer, Call, Destination, Hedger, Route, Step, replica_set};
+use annulus_client::internal::{
+    Answer, Call, Cost, Destination, Hedger, Pause, Retry, RetryWindow, Route, Step, Subject,
+    replica_set,
+};
 use annulus_engine::model::{Instant, OriginId, Token};
 use annulus_engine::sim::Rng;
 use annulus_net::wire::hello::{
@@ -30,9 +34,6 @@ use crate::cluster::driver_support::ClientMap;
 use crate::cluster::scripted::Scripted;
 use crate::workload::HASH_SEED;
 
-/// An answered request earns 1.
-const RETRY_COST: u64 = 10;
-const RETRY_BUDGET_MAX: u64 = 10 * RETRY_COST;
 /// How often a waiting call checks whether its nodes are down.
 const CHECK_NANOS: u64 = 10 * MS;
 
@@ -42,7 +43,9 @@ pub(crate) enum Release {
     Current,
     /// It ignores the first delay that the nodes report, as the drivers of 0.5.0 do.
     Impatient,
-    /// It does not know the feature `HEDGE`.
+    /// Its nodes do not offer the feature `HEDGE`, so it hedges only reads.
+    WithoutFeature,
+    /// It neither knows the feature, nor hedges.
     Earlier,
 }
 
@@ -60,8 +63,7 @@ pub(crate) struct Driver {
     credential: Vec<u8>,
     hedger: RefCell<Hedger<Link>>,
     nodes: RefCell<Vec<NodeLinks>>,
-    rng: RefCell<Rng>,
-    retry_budget: Cell<u64>,
+    retry: RefCell<Retry>,
     pub(super) traffic: RefCell<Traffic>,
 }
 
@@ -106,6 +108,7 @@ impl Driver {
                 (ClientOptions::default(), FEATURE_HEDGE | FEATURE_HEDGED | FEATURE_GROWTH)
             }
             Release::Impatient => (ClientOptions::default(), FEATURE_HEDGE),
+            Release::WithoutFeature => (ClientOptions::default(), 0),
             Release::Earlier => (ClientOptions { hedge_percent: 0, ..ClientOptions::default() }, 0),
         };
         let mut hedger = Hedger::new((&options).into(), rng.next_u64());
@@ -117,8 +120,7 @@ impl Driver {
             features: FEATURE_ONCE | FEATURE_DEADLINE | FEATURE_ITEMS | feature,
             credential,
             hedger: hedger.into(),
-            rng: rng.into(),
-            retry_budget: RETRY_BUDGET_MAX.into(),
+            retry: Retry::new(&options, rng.next_u64()).into(),
             traffic: RefCell::default(),
         })
     }
@@ -192,7 +194,8 @@ impl Driver {
         operations: &[Operation<'_>],
         mut indexes: Vec<usize>,
     ) -> BTreeMap<usize, Answer> {
-        let (mut results, deadline) = (BTreeMap::new(), self.deadline());
+        let (mut results, deadline, mut window) =
+            (BTreeMap::new(), self.deadline(), RetryWindow::default());
         for round in 0.. {
             let part: Vec<_> = indexes.iter().map(|index| operations[*index]).collect();
             let Answer { status, body } =
@@ -215,11 +218,15 @@ impl Driver {
             let failures =
                 indexes.iter().flat_map(|it| decode_failure(results[it].status, &results[it].body));
             let Some(retry_after_ms) = failures.map(|it| it.retry_after_ms).max() else { break };
-            if !(indexes.len() < part.len() || self.pay())
-                || !self.pause(round, retry_after_ms, deadline).await
-            {
-                break;
-            }
+            let pause = Pause {
+                round,
+                at_least: Duration::from_millis(retry_after_ms.into()),
+                cost: if indexes.len() < part.len() { Cost::Free } else { Cost::Budget },
+            };
+            let next =
+                window.next(&mut self.retry.borrow_mut(), pause, self.scripted.now(), deadline);
+            let Ok(until) = next else { break };
+            self.wait(until, || None::<()>).await;
         }
         results
     }
@@ -231,7 +238,8 @@ impl Driver {
         original: Outgoing<'_>,
         deadline: Instant,
     ) -> Answer {
-        let (call, replicas) = (Call::new(&original, mode, deadline), self.map.replicas(token));
+        let (call, replicas) =
+            (Call::new(&original, Subject::Keys(mode), deadline), self.map.replicas(token));
         let mut request =
             Request { driver: self, original, replicas, deadline, call, flights: Vec::new() };
         request.run().await;
@@ -241,24 +249,10 @@ impl Driver {
             self.nodes.borrow_mut()[node.0 as usize - 1].avoided_until = now.after_nanos(SECOND);
         }
         let answer = call.take_answer();
-        let earned = u64::from(answer.status.class() == Class::Answered);
-        self.retry_budget.set((self.retry_budget.get() + earned).min(RETRY_BUDGET_MAX));
+        if answer.status.class() == Class::Answered {
+            self.retry.borrow_mut().succeeded();
+        }
         answer
-    }
-
-    fn pay(&self) -> bool {
-        self.retry_budget
-            .get()
-            .checked_sub(RETRY_COST)
-            .map(|left| self.retry_budget.set(left))
-            .is_some()
-    }
-
-    /// Waits before a retry, unless that would take until the deadline.
-    async fn pause(&self, round: u32, retry_after_ms: u32, deadline: Instant) -> bool {
-        let jitter = self.rng.borrow_mut().below((5 << round.min(7)).min(500) * MS);
-        let until = self.scripted.now().after_nanos(u64::from(retry_after_ms) * MS + jitter);
-        until < deadline && self.wait(until, || None::<()>).await.is_none()
     }
 
     async fn wait<T>(&self, until: Instant, mut take: impl FnMut() -> Option<T>) -> Option<T> {
@@ -278,8 +272,7 @@ impl Driver {
 
 impl Request<'_> {
     async fn run(&mut self) {
-        let (driver, began) = (self.driver, self.driver.scripted.now());
-        let (mut step, mut round, mut free_retries) = (Step::Start, 0, 0..2);
+        let (driver, mut step) = (self.driver, Step::Start);
         loop {
             let now = driver.scripted.now();
             match step {
@@ -288,15 +281,10 @@ impl Request<'_> {
                 Step::Start => _ = driver.wait(self.deadline, || self.start(now)).await,
                 Step::Wait => self.receive().await,
                 Step::Retry => {
-                    let is_free =
-                        now.nanos_since(began) >= 100 * MS && free_retries.next().is_some();
-                    let retry_after_ms = self.call.failure().retry_after_ms;
-                    if !(is_free || driver.pay())
-                        || !driver.pause(round, retry_after_ms, self.deadline).await
-                    {
-                        return;
-                    }
-                    (step, round) = (Step::Start, round + 1);
+                    let next = self.call.retry_at(&mut driver.retry.borrow_mut(), now);
+                    let Ok(until) = next else { return };
+                    driver.wait(until, || None::<()>).await;
+                    step = Step::Start;
                     continue;
                 }
             }
@@ -336,6 +324,7 @@ impl Request<'_> {
         let to = Destination {
             node,
             has_feature: routes[index].has_feature,
+            has_idempotency_keys: true,
             replicas: self.replicas,
             is_first_impaired,
         };

@@ -67,6 +67,11 @@ pub(super) const LOADS: &[Load] = &[
     load("lww conditions", Work::LwwCondition, 40),
     Load { release: Release::Earlier, ..load("released lww", Work::Lww(1), 100) },
     Load { release: Release::Earlier, ..load("released linearizable", Work::Linearizable(1), 20) },
+    Load { release: Release::WithoutFeature, ..load("lww, no HEDGE", Work::Lww(1), 200) },
+    Load {
+        release: Release::WithoutFeature,
+        ..load("linearizable, no HEDGE", Work::Linearizable(2), 80)
+    },
 ];
 
 /// What the jobs of one load have observed.

@@ -15,12 +15,13 @@ use annulus_wire::status::Status;
 use super::cursor::Cursor;
 use super::health::Kind;
 use super::identity::Follower;
-use super::race::{Attempts, RequestSpec};
+use super::race::RequestSpec;
 use super::target::{protocol_error, too_big};
 use super::types::{Error, Result};
 use super::{Effect, Namespace, block_on};
 use crate::UnreachableCause;
 use crate::changes_reader::{ChangesReader, LaneId, Until, WAIT_MS};
+use crate::hedging::Subject;
 
 /// Time for one request after the server's wait. A lost request is repeated then.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -346,12 +347,12 @@ async fn exchange(
         let spec = RequestSpec {
             token: Some(request.first_token()),
             request: &Outgoing::Changes(&body),
-            effect: Effect::None,
+            subject: Subject::Query,
             kind: Kind::Long,
             deadline,
         };
         loop {
-            match client.settle(&spec, Attempts::default()).await {
+            match client.settle(&spec).await {
                 Err(error)
                     if follower.should_resend(request.namespace, &error).await
                         && namespace.id() == request.namespace => {}

@@ -10,12 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_model::{OriginId, Token};
-use annulus_wire::fields::Condition;
-use annulus_wire::operation::{Delete, Operation, Put};
-use annulus_wire::request::Outgoing;
 use annulus_wire::status::Status;
 use futures_channel::oneshot;
 
+use super::Client;
 use super::connect::Dialing;
 use super::health::Kind;
 use super::link::Link;
@@ -25,7 +23,6 @@ use super::race::RequestSpec;
 use super::slots::Detour;
 use super::threads::push_waiter;
 use super::types::{Error, Result};
-use super::{Client, Effect};
 
 /// Pause before the next search for a slot, while attempts to connect occupy all of them.
 const NO_ROOM_PAUSE: Duration = Duration::from_millis(5);
@@ -43,25 +40,6 @@ enum Route {
     NoRoom,
     /// No such replica can be dialed.
     Unavailable,
-}
-
-impl RequestSpec<'_> {
-    /// Whether the request has a condition that the receiving replica checks by itself.
-    pub(super) fn depends_on_replica(&self) -> bool {
-        let is_conditional = |operation: &Operation<'_>| match operation {
-            Operation::Get(_) => false,
-            Operation::Put(Put { options, .. }) | Operation::Delete(Delete { options, .. }) => {
-                options.condition != Condition::Always
-            }
-        };
-        match (self.effect, self.request) {
-            // Only linearizable namespaces have once-ids.
-            (Effect::None | Effect::Once | Effect::OnceIfAbsent, _) => false,
-            (_, Outgoing::Operation(operation)) => is_conditional(operation),
-            (_, Outgoing::Batch(operations)) => operations.iter().any(is_conditional),
-            _ => false,
-        }
-    }
 }
 
 impl Client {

@@ -365,7 +365,6 @@ impl Pool {
         let welcome = &opened.welcome;
         let to = Replica { node: welcome.node, shard: welcome.shard };
         self.cluster.get_or_init(|| welcome.cluster);
-        state.ids.set_server_time(welcome.wall_us, now);
         state.hedger.set_server_time(welcome.wall_us, now);
         state.hedger.note_connection(opened.connection.hedge_delay_us(), opened.handshake_nanos);
         self.note_features(welcome);

@@ -125,7 +125,7 @@ impl Client {
                             its result";
                 return Poll::Ready(Err(match effect {
                     Effect::None => Error::not_started(Status::UNAVAILABLE, what),
-                    _ => Error::may_be_applied(what),
+                    Effect::Write => Error::may_be_applied(what),
                 }));
             }
             operation.as_mut().poll(context).map(Ok)

@@ -18,9 +18,10 @@ use annulus_wire::request::Outgoing;
 use annulus_wire::status::Status;
 
 use super::health::Kind;
-use super::race::{Attempts, RequestSpec};
+use super::race::RequestSpec;
 use super::types::{Error, Result};
-use super::{Client, Effect, Namespace};
+use super::{Client, Namespace};
+use crate::hedging::Subject;
 
 /// Most pauses of one operation for a node that has not received the latest schema.
 const PAUSES_MAX: u32 = 5;
@@ -197,11 +198,11 @@ impl Client {
         let spec = RequestSpec {
             token,
             request: &request,
-            effect: Effect::None,
+            subject: Subject::Query,
             kind: Kind::Long,
             deadline,
         };
-        let answer = self.settle(&spec, Attempts::default()).await?;
+        let answer = self.settle(&spec).await?;
         let listed = Welcome::decode(&answer.body)
             .map_err(|malformed| Error::Protocol { what: malformed.0.to_owned() })?;
         self.pool.note_features(&listed);

@@ -214,7 +214,7 @@ impl Namespace {
             Ok(client) => {
                 let deadline = client.deadline(timeout);
                 let running = pin!(self.run_batch(&client, operations, deadline, &mut results));
-                client.in_this_process(Effect::Again, running).await.flatten()
+                client.in_this_process(Effect::Write, running).await.flatten()
             }
             Err(error) => Err(error),
         };
@@ -274,13 +274,7 @@ impl Namespace {
 
     fn target<'a>(&self, client: &'a Client) -> Target<'a> {
         let (id, mode) = self.identity.latest();
-        Target {
-            client,
-            id,
-            mode,
-            is_hedging: client.pool.is_hedging(),
-            hash_seed: self.identity.hash_seed,
-        }
+        Target { client, id, mode, hash_seed: self.identity.hash_seed }
     }
 
     /// Requests are built from the server's limits, which a forked process must request again.
@@ -332,7 +326,7 @@ impl Namespace {
                 }
             }
         });
-        client.in_this_process(Effect::Again, writing).await?
+        client.in_this_process(Effect::Write, writing).await?
     }
 
     /// Fills in `results`. An error applies to the operations that have no result.

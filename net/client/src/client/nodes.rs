@@ -3,7 +3,7 @@
 //! Invariants: a node with overdue answers gets no new requests while another one answers; it is
 //! probed by one PING, or one connection attempt, at a time; with a single node none of this
 //! happens. While nodes are healthy, the cost of a request or a tick does not depend on their number.
-//! The decisions are in `health.rs`, `hedge.rs` and `choice.rs`.
+//! The decisions are in `health.rs` and `choice.rs`.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
@@ -64,8 +64,6 @@ pub(crate) struct Chosen {
     pub(crate) known: u16,
     /// Nanoseconds after which an answer is overdue.
     pub(crate) bound: u64,
-    /// Nanoseconds after which to hedge a read, if hedges are on.
-    pub(crate) hedge_after: Option<u64>,
     /// It was chosen because the window of a better connection stayed full.
     pub(crate) is_diverted: bool,
 }
@@ -131,14 +129,15 @@ impl Pool {
         Some(self.chosen(state, link, kind, now))
     }
 
-    /// The replicas among which a hedged call chooses, and their connections. Starts to open the missing ones.
+    /// The replicas among which a call chooses, and their connections. Starts to open the missing ones.
     pub(super) fn routes(
         &self,
         state: &mut State,
-        token: Token,
+        token: Option<Token>,
         request: &Outgoing<'_>,
         now: Instant,
     ) -> (Vec<Route>, Vec<Arc<Link>>) {
+        let Some(token) = token else { return Default::default() };
         self.connect_standby(state, now);
         let map = Arc::clone(&state.routes);
         let route = |&replica: &Replica| {
@@ -165,7 +164,11 @@ impl Pool {
     /// Whether a connection has the feature `HEDGE`. One that is older than the feature requests it again.
     pub(super) fn negotiate_hedging(&self, link: &Link, now: Instant) -> bool {
         let is_hedging = link.is_hedging();
-        if !is_hedging && link.features & FEATURE_MAP != 0 && link.begin_negotiation(now) {
+        if !is_hedging
+            && self.is_hedging()
+            && link.features & FEATURE_MAP != 0
+            && link.begin_negotiation(now)
+        {
             let hello = Outgoing::Hello(Hello { wants: 0, ..self.hello() });
             let _ = link.send(
                 self.timer.clock.after(self.options.connect_timeout),
@@ -274,7 +277,7 @@ impl Pool {
         let follows = link.features & FEATURE_MAP != 0;
         let known = if follows { state.map_hint() } else { 0 };
         let bound = state.watch(node, now, &self.options).health.bound(kind);
-        Chosen { link, node, known, bound, hedge_after: state.hedge.after(), is_diverted: false }
+        Chosen { link, node, known, bound, is_diverted: false }
     }
 
     /// Starts to connect to the shard that is best for the request. Nodes that are silent are left
@@ -286,19 +289,6 @@ impl Pool {
         });
         if let Some(wanted) = wanted {
             self.connect_shard(state, wanted, Detour::AnyNode, now);
-        }
-    }
-
-    /// Records the answer of a node to a request sent at `sent`. `took`: for a read, nanoseconds
-    /// since it began.
-    pub(crate) fn answered(&self, node: OriginId, kind: Kind, sent: Instant, took: Option<u64>) {
-        if self.is_many() {
-            let now = self.timer.clock.now();
-            let mut state = self.lock();
-            state.watch(node, now, &self.options).health.answered(now, kind, sent);
-            if let Some(took) = took {
-                state.hedge.read(took);
-            }
         }
     }
 
@@ -347,18 +337,6 @@ impl Pool {
         let now = self.timer.clock.now();
         let node_state = self.lock().watch(node, now, &self.options).health.node_state(now);
         node_state == NodeState::Healthy
-    }
-
-    /// A server reported that it is busy: no hedges for a while.
-    pub(crate) fn busy(&self) {
-        let now = self.timer.clock.now();
-        self.lock().hedge.busy(now);
-    }
-
-    /// Whether a hedge may be sent. If so, takes it from the budgets.
-    pub(crate) fn take_hedge(&self) -> bool {
-        let now = self.timer.clock.now();
-        self.lock().hedge.take(now) && self.retry().take_spare()
     }
 
     /// Checks the PING in flight to a node, if there is one. Returns the connections to close.

@@ -30,21 +30,18 @@ use super::connect::Discovery;
 use super::dialer::Settings;
 use super::fork::Process;
 use super::health::NodeState;
-use super::hedge::Hedge;
 use super::latch::Latch;
 use super::link::{Link, Outcome};
 use super::map::{MapRequest, Routes};
 use super::metrics::{ClientMetrics, Counters};
 use super::nodes::Watched;
-use super::once::OnceIds;
 use super::order::KeyOrder;
-use super::retry::Retry;
 use super::slots::{LIMIT_MIN, Slots};
 use super::timer::Timer;
 use super::types::{ClientOptions, Error, Result};
 use super::update_lines::Lines;
 use super::workers::Workers;
-use crate::hedging::Hedger;
+use crate::hedging::{Hedger, Retry};
 
 pub(crate) struct Pool {
     pub(crate) options: ClientOptions,
@@ -110,15 +107,12 @@ pub(super) struct State {
     pub(super) watched: BTreeMap<OriginId, Watched>,
     /// The nodes that may need a probe, or have one in flight. Ticks visit only these.
     pub(super) probed: BTreeSet<OriginId>,
-    /// For nodes without the feature `HEDGE`, and with it.
-    pub(super) hedge: Hedge,
     pub(super) hedger: Hedger<Weak<Link>>,
     /// Counts requests, to alternate among nodes that are no replicas.
     pub(super) turn: usize,
     /// The standby nodes were chosen for the current map.
     pub(super) is_spread: bool,
     pub(super) discovery: Discovery,
-    pub(super) ids: OnceIds,
 }
 
 /// What the nodes have answered to the current login. See `rejection.rs`.
@@ -142,10 +136,9 @@ impl Pool {
             Workers::get().map_err(|error| Error::Unreachable { what: error.to_string() })?;
         // Never derived from the caller's seed or from memory that a fork copies: servers would
         // take a write of one client for a retry of the other's, and acknowledge it unapplied.
-        let (first_once_id, first_writer) = (system_random()?, system_random()?);
+        let first_writer = system_random()?;
         let seed = options.seed.map_or_else(system_random, Ok)?;
-        let mut retry =
-            Retry::new(options.retry_percent, options.backoff, options.backoff_max, seed);
+        let mut retry = Retry::new(&options, seed);
         let client_id = retry.random();
         let pool = Arc::new_cyclic(|this| Pool {
             state: Mutex::new(State {
@@ -167,12 +160,10 @@ impl Pool {
                 awaited: BTreeMap::new(),
                 watched: BTreeMap::new(),
                 probed: BTreeSet::new(),
-                hedge: Hedge::new(options.hedge_percent, options.hedge_after_min),
                 hedger: Hedger::new((&options).into(), first_writer),
                 turn: 0,
                 is_spread: false,
                 discovery: Discovery::default(),
-                ids: OnceIds::new(first_once_id),
             }),
             settings: RwLock::new(Arc::new(Settings {
                 access,

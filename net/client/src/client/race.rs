@@ -1,68 +1,52 @@
-//! Runs one request until it is answered: sends it, sends it to another node when the answer is
-//! overdue, hedges late reads, and retries after a pause when that is safe.
+//! Runs one request until it is answered: carries out the steps of a [`Call`] on the pool's connections, and reports to
+//! the pool which nodes are down or behind. `start.rs` chooses and sends the attempts.
 //!
-//! Invariants: a request that may have been applied is resent only if that is harmless; all copies
-//! of a request share its deadline; each copy after the first is taken from a budget, unless it only
-//! corrects that deadline or follows a rate limit or a slow attempt.
-//! The first answer wins; later ones are dropped on arrival, and their connections stay open.
-//! Where the nodes offer the feature `HEDGE`, `hedged.rs` runs the operations, batches and pages instead.
+//! Invariants: the call decides every retry, hedge and outcome. Every call is finished, also if its future is dropped,
+//! which frees its idempotency keys and raises the client's floor. Late replies are dropped on arrival, and their
+//! connections stay open.
 
-mod hedged;
+mod start;
 mod waiting;
 
-use std::borrow::BorrowMut;
 use std::pin::Pin;
+use std::sync::{Arc, Weak};
 use std::task::Poll;
-use std::time::Duration;
 
 use annulus_model::{Instant, OriginId, Token};
-use annulus_wire::deadline::ARRIVED_LATE;
-use annulus_wire::fields::Version;
-use annulus_wire::hello::{FEATURE_ADD, FEATURE_WATCH};
-use annulus_wire::internal::Watch;
-use annulus_wire::operation::Operation;
+use annulus_wire::fields::{Condition, Version};
+use annulus_wire::hello::Mode;
+use annulus_wire::operation::{Delete, Operation, Put};
 use annulus_wire::request::Outgoing;
 use annulus_wire::response::{decode_failure, decode_write};
 use annulus_wire::status::{Class, Status};
 use futures_channel::oneshot;
 
+use super::Client;
 use super::choice::Need;
 use super::health::Kind;
-use super::link::{Answer, Ended, Link, Outcome};
+use super::link::{Ended, Link, Outcome};
 use super::metrics::request_span;
-use super::nodes::Chosen;
-use super::retry::{Cost, RetryWindow};
-use super::slots::Pooled as _;
 use super::types::{Error, Result};
-use super::{Client, Effect};
-use crate::client_connection::Unsent;
+use crate::hedging::{Answer, Call, NoRetry, Step, Subject};
 
-/// Maximum copies of a request in flight.
+/// Most unanswered attempts of a request that leaves nodes that are down.
 const FLIGHTS_MAX: usize = 3;
-/// How often a request is resent because the estimate of a server's clock was missing or wrong.
-const CLOCK_RESENDS_MAX: u32 = 2;
-
-const TIMED_OUT: &str = "no response before the deadline";
-const LOST: &str = "the connection was lost before the response";
-const LAGGING: &str = "the node has not seen the specified version";
 
 /// A request, and what decides how it may be resent.
 pub(super) struct RequestSpec<'a> {
     pub(super) token: Option<Token>,
     pub(super) request: &'a Outgoing<'a>,
-    pub(super) effect: Effect,
+    pub(super) subject: Subject,
     pub(super) kind: Kind,
     pub(super) deadline: Instant,
 }
 
-/// A copy of a request in flight. It holds its connection, which would otherwise close when another
-/// one replaces it in its slot.
-struct InFlightAttempt {
+/// An unanswered attempt. It holds its connection, which would otherwise close when another one replaces it in its slot.
+struct Flight {
     receiver: oneshot::Receiver<Outcome>,
-    link: std::sync::Arc<Link>,
+    link: Arc<Link>,
     node: OriginId,
-    /// Its request ID, and its number in a hedged call.
-    id: u32,
+    /// Its number in the call.
     number: usize,
     sent: Instant,
     /// When to check it again.
@@ -72,343 +56,136 @@ struct InFlightAttempt {
     kind: Kind,
 }
 
-/// State of a request's attempts.
-#[derive(Default)]
-pub(super) struct Attempts {
-    flights: Vec<InFlightAttempt>,
-    tried: Vec<OriginId>,
-    /// When the first copy was sent, and when a hedge is due.
+/// A request in progress.
+struct Race<'a> {
+    client: &'a Client,
+    spec: &'a RequestSpec<'a>,
+    call: Call<Weak<Link>>,
+    flights: Vec<Flight>,
+    /// When the first attempt was sent, and how many were.
     began: Instant,
-    hedge_at: Option<Instant>,
-    rounds: u32,
-    window: RetryWindow,
-    /// Copies that were sent.
-    count: u32,
-    span: Option<tracing::Span>,
-    clock_resends: u32,
-    /// A copy of a write ended without an answer: it may be applied.
-    unsure: bool,
+    sent_count: u32,
     /// The condition was false at a node with stale data: the answer if no other node has a better one.
     stale: Option<Answer>,
-    /// The node of the copy that has ended last.
+    /// The node of the attempt that has ended last.
     last_node: Option<OriginId>,
-    /// The last node that could not reach enough replicas.
-    unavailable: Option<OriginId>,
 }
 
-enum Event {
-    Ended(InFlightAttempt, std::result::Result<Outcome, oneshot::Canceled>),
-    Alarm,
-}
-
-impl RequestSpec<'_> {
-    /// Refuses an ADD or a WATCH if the connection lacks its feature.
-    fn check_feature(&self, link: &Link) -> Result<()> {
-        let (feature, call) = match self.request {
-            Outgoing::Operation(Operation::Put(put)) if put.delta().is_some() => {
-                (FEATURE_ADD, "add")
-            }
-            Outgoing::Changes(body) if Watch::is_watch(body) => (FEATURE_WATCH, "watch"),
-            _ => return Ok(()),
-        };
-        if link.features & feature != 0 {
-            return Ok(());
-        }
-        let message =
-            format!("node {} runs a release without `{call}`; upgrade the cluster", link.node().0);
-        Err(Error::Refused { status: Status::UNSUPPORTED, detail: 0, message })
-    }
-
-    /// A read is never "may be applied", although earlier releases report that when it times out between nodes.
-    fn own_error(&self, error: Error) -> Error {
-        if self.effect == Effect::None { error.for_read() } else { error }
-    }
-}
-
-impl Attempts {
-    /// Sends the first copy.
-    pub(super) async fn begin(client: &Client, spec: &RequestSpec<'_>) -> Result<Attempts> {
-        let mut tries = Attempts::default();
-        match client.start(spec, &mut tries).await {
-            Ok(()) => Ok(tries),
-            Err(error) => {
-                client.pool.counters.ended(error.class(), tries.span);
-                Err(error)
-            }
-        }
-    }
-
-    fn add(&mut self, flight: InFlightAttempt) {
-        self.count += 1;
-        if !self.tried.contains(&flight.node) {
-            self.tried.push(flight.node);
-        }
-        self.flights.push(flight);
-    }
-
-    fn next_alarm(&self) -> Option<Instant> {
-        self.flights.iter().map(|flight| flight.alarm).chain(self.hedge_at).min()
-    }
-
-    /// Whether a request that may have been applied can be resent.
-    fn may_repeat(&self, effect: Effect) -> bool {
-        match effect {
-            Effect::None | Effect::Once | Effect::OnceIfAbsent => true,
-            Effect::Versioned(_) | Effect::Again => false,
-        }
-    }
-
-    /// Whether a copy may still be applied although this answer reports a false condition.
-    fn is_open(&self, effect: Effect, answer: &Answer) -> bool {
-        effect == Effect::OnceIfAbsent
-            && answer.status == Status::CONDITION_FALSE
-            && self.has_unknown_outcome()
-    }
-
-    /// Whether a copy of a write that has no answer may have been applied, or may still be.
-    pub(super) fn has_unknown_outcome(&self) -> bool {
-        self.unsure || !self.flights.is_empty()
-    }
-
-    /// The result after the last error: "not started" holds for the last copy only, not for those before it.
-    fn give_up(&mut self, error: Error) -> Result<Answer> {
-        match error {
-            _ if !self.unsure => self.stale.take().ok_or(error),
-            Error::MayBeApplied { .. } => Err(error),
-            _ => Err(error.after_unknown_attempt()),
-        }
-    }
-}
-
-fn error_of(answer: &Answer) -> Error {
-    decode_failure(answer.status, &answer.body)
-        .map_or_else(|malformed| Error::may_be_applied(malformed.0), |failure| Error::of(&failure))
-}
-
-fn too_big(limit: u64) -> Error {
-    Error::Refused { status: Status::TOO_BIG, detail: limit, message: "request".to_owned() }
-}
-
-/// Whether the server has refused the request because of its absolute deadline.
-fn has_arrived_late(answer: &Answer) -> bool {
-    answer.status == Status::EXPIRED
-        && decode_failure(answer.status, &answer.body).is_ok_and(|it| it.detail == ARRIVED_LATE)
-}
+type Ending = std::result::Result<Outcome, oneshot::Canceled>;
 
 impl Client {
-    /// Waits for the answer, trying again while that is safe, the budget lasts and there is time.
-    pub(super) async fn settle(
-        &self,
-        spec: &RequestSpec<'_>,
-        mut tries: impl BorrowMut<Attempts>,
-    ) -> Result<Answer> {
-        let tries: &mut Attempts = tries.borrow_mut();
-        let result = self.repeat_rounds(spec, tries).await;
-        self.count_request(tries, &result);
+    /// Waits for the answer, trying again while that is safe, the budget lasts and there is time. The writes of the
+    /// request get their idempotency keys and bounds here.
+    pub(super) async fn settle(&self, spec: &RequestSpec<'_>) -> Result<Answer> {
+        let (mut race, span) = (Race::new(self, spec), request_span(spec.request.opcode()));
+        let outcome = race.run().await;
+        let (result, counters) = (race.conclude(outcome), &self.pool.counters);
+        if race.sent_count > 1 {
+            counters.resends.add(u64::from(race.sent_count - 1));
+        }
+        if let Some(span) = &span {
+            span.record("attempts", race.sent_count);
+            span.record("node", race.last_node.map(|node| node.0));
+        }
+        counters.ended(result.as_ref().map_or_else(Error::class, |_| Class::Answered), span);
         result
     }
+}
 
-    fn count_request(&self, tries: &mut Attempts, result: &Result<Answer>) {
-        let counters = &self.pool.counters;
-        if tries.count > 1 {
-            counters.resends.add(u64::from(tries.count - 1));
+impl<'a> Race<'a> {
+    fn new(client: &'a Client, spec: &'a RequestSpec<'a>) -> Race<'a> {
+        Race {
+            client,
+            spec,
+            call: Call::new(spec.request, spec.subject, spec.deadline),
+            flights: Vec::new(),
+            began: Instant::default(),
+            sent_count: 0,
+            stale: None,
+            last_node: None,
         }
-        if let Some(span) = &tries.span {
-            span.record("attempts", tries.count);
-            span.record("node", tries.last_node.map(|node| node.0));
-        }
-        let class = result.as_ref().map_or_else(Error::class, |_| Class::Answered);
-        counters.ended(class, tries.span.take());
     }
 
-    async fn repeat_rounds(&self, spec: &RequestSpec<'_>, tries: &mut Attempts) -> Result<Answer> {
+    fn now(&self) -> Instant {
+        self.client.pool.timer.clock.now()
+    }
+
+    /// Returns the last error if the retries end before the call does.
+    async fn run(&mut self) -> Result<()> {
+        let pool = &self.client.pool;
         loop {
-            let mut error = match self.round(spec, tries).await {
-                Ok(answer) if tries.is_open(spec.effect, &answer) => {
-                    let what = "the key exists now, but an earlier attempt may still be applied";
-                    return Err(Error::may_be_applied(what));
-                }
-                Ok(answer) => {
-                    self.pool.retry().succeeded();
-                    return Ok(answer);
-                }
-                Err(error) => error,
+            let mut error = match self.round().await {
+                Ok(()) => return Ok(()),
+                Err(error @ Error::Unreachable { .. }) if !pool.is_login_rejected() => error,
+                Err(error @ (Error::NotStarted { .. } | Error::MayBeApplied { .. })) => error,
+                Err(error) => return Err(error),
             };
-            let Some(until) = self.next_round(spec, tries, &mut error) else {
-                return tries.give_up(error);
-            };
+            let now = self.now();
+            let next = self.call.retry_at(&mut pool.retry(), now);
+            if next == Err(NoRetry::EmptyBudget) {
+                error.note_empty_budget();
+            }
             // A dropped timer releases its waits: the client is being dropped.
-            let _ = self.pool.timer.wait_until(until).await;
-            tries.rounds += 1;
+            let _ = pool.timer.wait_until(next.or(Err(error))?).await;
         }
     }
 
-    /// When to try again after this error; `None` when not at all.
-    fn next_round(
-        &self,
-        spec: &RequestSpec<'_>,
-        tries: &mut Attempts,
-        error: &mut Error,
-    ) -> Option<Instant> {
-        let at_least = match &*error {
-            Error::NotStarted { retry_after, .. } => *retry_after,
-            Error::MayBeApplied { .. } if !tries.may_repeat(spec.effect) => return None,
-            Error::Unreachable { .. } if self.pool.is_login_rejected() => return None,
-            Error::Unreachable { .. } | Error::MayBeApplied { .. } => Duration::ZERO,
-            _ => return None,
-        };
-        // Three nodes have not seen the version: it may not exist.
-        // A feed repeats its requests for long by itself, and must not empty the budget of other calls.
-        let is_feed = matches!(spec.request, Outgoing::Changes(_));
-        if (tries.stale.is_some() || is_feed && !error.is_rate_limited()) && tries.rounds >= 2 {
-            return None;
-        }
-        let cost = if is_feed || error.is_rate_limited() { Cost::Free } else { Cost::Budget };
-        let cost = tries.window.discount(cost);
-        if self.pool.retry().lacks(cost) {
-            error.note_empty_budget();
-            return None;
-        }
-        let left = tries.window.left(self.pool.timer.clock.now(), spec.deadline);
-        let wait = self.pool.retry().next_within(left, tries.rounds, at_least, cost)?;
-        Some(self.pool.timer.clock.after(wait))
-    }
-
-    /// Sends the request, unless it is in flight, and waits until a copy is answered or none is left.
-    async fn round(&self, spec: &RequestSpec<'_>, tries: &mut Attempts) -> Result<Answer> {
-        if tries.flights.is_empty() {
-            self.start(spec, tries).await?;
-        }
+    /// Sends attempts until the call is finished, or the next attempt needs a pause.
+    async fn round(&mut self) -> Result<()> {
+        let mut step = Step::Start;
         loop {
-            let (flight, outcome) = match self.event(tries).await {
-                Event::Ended(flight, outcome) => (flight, outcome),
-                Event::Alarm => {
-                    self.ring(spec, tries);
-                    continue;
-                }
-            };
-            if tries.clock_resends < CLOCK_RESENDS_MAX
-                && matches!(&outcome, Ok(Ok(answer)) if has_arrived_late(answer))
-                && self.pool.timer.clock.now() < spec.deadline
-            {
-                // The refusal came with the node's clock. The node is not at fault, so it may be chosen again.
-                tries.clock_resends += 1;
-                if tries.flights.is_empty() {
-                    tries.tried.retain(|node| *node != flight.node);
-                    self.start(spec, tries).await?;
-                }
-                continue;
+            match step {
+                Step::Done => return Ok(()),
+                Step::Retry => return Err(Error::of(&self.call.failure())),
+                Step::Start => self.start(None).await?,
+                Step::Send(_) | Step::Wait => {}
             }
-            let error = match self.finish_attempt(spec, tries, &flight, outcome) {
-                Ok(answer) => {
-                    if !self.is_behind(spec, &answer) {
-                        // Another node has reached the replicas, so that one is cut off from them. Retrying each
-                        // of its requests would exhaust the budget.
-                        if let Some(node) = tries.unavailable.filter(|node| *node != flight.node) {
-                            self.pool.behind(node);
-                        }
-                        self.leave(tries);
-                        return Ok(answer);
-                    }
-                    self.pool.behind(flight.node);
-                    tries.stale = Some(answer);
-                    Error::not_started(Status::STALE_UNAVAILABLE, LAGGING)
-                }
-                Err(error) => {
-                    tries.window.note_attempt(flight.sent, self.pool.timer.clock.now());
-                    let is_unsure = matches!(error, Error::MayBeApplied { .. });
-                    tries.unsure |= is_unsure && spec.effect != Effect::None;
-                    if matches!(error, Error::NotStarted { status: Status::UNAVAILABLE, .. }) {
-                        tries.unavailable = Some(flight.node);
-                    }
-                    error
-                }
-            };
-            if tries.flights.is_empty() {
-                return Err(error);
+            match self.next_ending().await {
+                Some((flight, ending)) => self.receive(&flight, ending),
+                None => self.fail_over(),
             }
+            step = self.step();
         }
     }
 
-    /// Interprets the end of one copy.
-    fn finish_attempt(
-        &self,
-        spec: &RequestSpec<'_>,
-        tries: &mut Attempts,
-        flight: &InFlightAttempt,
-        outcome: std::result::Result<Outcome, oneshot::Canceled>,
-    ) -> Result<Answer> {
-        let unsure = |what: &str| spec.own_error(Error::may_be_applied(what));
-        tries.last_node = Some(flight.node);
-        match outcome {
-            Ok(Ok(answer)) if answer.status.class() == Class::Answered => {
-                let is_first_round = spec.kind == Kind::Read && tries.rounds == 0;
-                let took = self.pool.timer.clock.now().nanos_since(tries.began);
-                self.pool.counters.answered_us.add(took / 1000);
-                let took = is_first_round.then_some(took);
-                self.pool.answered(flight.node, spec.kind, flight.sent, took);
-                Ok(answer)
+    /// Takes the next step, and sends its attempt if it names a route.
+    fn step(&mut self) -> Step {
+        let pool = &self.client.pool;
+        while !self.call.is_finished() {
+            let (mut state, now) = (pool.lock(), self.now());
+            if now >= self.spec.deadline && !self.flights.is_empty() {
+                // Their connections time them out. If this future is polled late, they may have replies already.
+                return Step::Wait;
             }
-            Ok(Ok(answer)) => {
-                self.note_status(flight.node, answer.status);
-                if answer.status == Status::RATE_LIMITED {
-                    // The node works, and another one may not be a replica, so the retry stays here.
-                    tries.tried.retain(|node| *node != flight.node);
-                }
-                Err(spec.own_error(error_of(&answer)))
-            }
-            Ok(Err(Ended::TimedOut)) => Err(unsure(TIMED_OUT)),
-            Ok(Err(Ended::Lost)) | Err(oneshot::Canceled) => {
-                self.pool.lost(flight.node);
-                Err(unsure(LOST))
+            let (routes, mut links) =
+                pool.routes(&mut state, self.spec.token, self.spec.request, now);
+            let step = self.call.step(&mut state.hedger, &routes, now);
+            let Step::Send(index) = step else { return step };
+            let chosen = pool.chosen(&mut state, links.swap_remove(index), self.spec.kind, now);
+            let plan = self.plan(&mut state, &chosen, now);
+            drop(state);
+            if plan.is_some_and(|plan| self.send(plan, &chosen).is_ok()) {
+                return step;
             }
         }
+        Step::Done
     }
 
-    fn note_status(&self, node: OriginId, status: Status) {
-        match status {
-            Status::BUSY => self.pool.busy(),
-            Status::RATE_LIMITED => self.pool.counters.rate_limited.add(1),
-            // It accepts no writes until its clock is correct: other nodes are preferred.
-            Status::CLOCK_SKEW if self.pool.is_many() => self.pool.behind(node),
-            _ => {}
-        }
-    }
-
-    /// Whether a node found a condition false because it has not received the named version yet:
-    /// the version of a key never decreases.
-    fn is_behind(&self, spec: &RequestSpec<'_>, answer: &Answer) -> bool {
-        if answer.status != Status::CONDITION_FALSE {
-            return false;
-        }
-        let (Effect::Versioned(named), Ok(info)) = (spec.effect, decode_write(&answer.body)) else {
-            return false;
-        };
-        let live = info.version;
-        self.pool.is_many() && live != Version::default() && live.timestamp < named.timestamp
-    }
-
-    /// After the answer: nodes whose copies are still unanswered become doubtful, and are probed.
-    fn leave(&self, tries: &Attempts) {
-        for flight in &tries.flights {
-            let _ = self.pool.overdue(flight.node, &flight.link, Kind::Long, flight.sent);
-        }
-    }
-
-    /// Waits for the end of a copy, or for the next alarm.
-    async fn event(&self, tries: &mut Attempts) -> Event {
-        let next = if self.pool.is_many() { tries.next_alarm() } else { None };
-        let mut alarm = next.map(|at| self.pool.timer.alarm(at));
+    /// Waits for the end of an attempt. Returns `None` at the next alarm.
+    async fn next_ending(&mut self) -> Option<(Flight, Ending)> {
+        let pool = &self.client.pool;
+        let hedge_at = self.call.wake_at().filter(|_| self.now() < self.spec.deadline);
+        let next = self.flights.iter().map(|it| it.alarm).chain(hedge_at).min();
+        let mut alarm = next.filter(|_| pool.is_many()).map(|at| pool.timer.alarm(at));
         std::future::poll_fn(|context| {
-            for at in 0..tries.flights.len() {
-                if let Poll::Ready(outcome) =
-                    Pin::new(&mut tries.flights[at].receiver).poll(context)
+            for at in 0..self.flights.len() {
+                if let Poll::Ready(ending) = Pin::new(&mut self.flights[at].receiver).poll(context)
                 {
-                    return Poll::Ready(Event::Ended(tries.flights.swap_remove(at), outcome));
+                    return Poll::Ready(Some((self.flights.swap_remove(at), ending)));
                 }
             }
             match alarm.as_mut().map(|alarm| Pin::new(alarm).poll(context)) {
-                Some(Poll::Ready(Ok(()))) => Poll::Ready(Event::Alarm),
+                Some(Poll::Ready(Ok(()))) => Poll::Ready(None),
                 // The client is being dropped.
                 Some(Poll::Ready(Err(oneshot::Canceled))) => {
                     alarm = None;
@@ -420,141 +197,134 @@ impl Client {
         .await
     }
 
-    /// Handles an alarm: sends a hedge, or a copy to another node.
-    fn ring(&self, spec: &RequestSpec<'_>, tries: &mut Attempts) {
-        let now = self.pool.timer.clock.now();
-        if tries.hedge_at.is_some_and(|at| at <= now) {
-            tries.hedge_at = None;
-            self.send_another(spec, tries, || self.pool.take_hedge());
+    /// Reports the overdue attempts to the failure detector, and leaves nodes that are down. Unlike a hedge, that attempt
+    /// may go to any node, at any consistency level.
+    fn fail_over(&mut self) {
+        let (pool, now, spec) = (&self.client.pool, self.now(), self.spec);
+        for flight in self.flights.iter_mut().filter(|it| it.alarm <= now) {
+            let overdue = pool.overdue(flight.node, &flight.link, flight.kind, flight.sent);
+            (flight.alarm, flight.is_overdue) =
+                (now.after_nanos(overdue.must_recheck), overdue.elsewhere);
         }
-        if self.are_all_overdue(tries, now) {
-            self.send_another(spec, tries, || self.pool.retry().take());
-        }
-    }
-
-    /// Reports the overdue copies to the failure detector. Returns whether the request should go to another node.
-    fn are_all_overdue(&self, tries: &mut Attempts, now: Instant) -> bool {
-        for flight in &mut tries.flights {
-            if flight.alarm <= now {
-                let overdue =
-                    self.pool.overdue(flight.node, &flight.link, flight.kind, flight.sent);
-                flight.alarm = now.after_nanos(overdue.must_recheck);
-                flight.is_overdue = overdue.elsewhere;
-            }
-        }
-        tries.flights.iter().all(|flight| flight.is_overdue)
-    }
-
-    /// Sends one more copy, to a healthy node that has none, if that is harmless and the budget allows it.
-    fn send_another(
-        &self,
-        spec: &RequestSpec<'_>,
-        tries: &mut Attempts,
-        pay: impl FnOnce() -> bool,
-    ) {
-        // A node that is only slow, or was suspended and resumed, executes its copy as well: a
-        // condition that it checks against its own data does not prevent that.
-        let harmless = spec.token.is_some() && tries.may_repeat(spec.effect);
-        if !harmless || tries.flights.len() >= FLIGHTS_MAX {
-            return;
-        }
-        let chosen = self.pool.choose(spec.token, spec.kind, &tries.tried, Need::Another);
-        if let Some(chosen) = chosen
-            && pay()
-            && let Ok(flight) = self.send(spec, &chosen, 0)
+        // A request without a token is meant for one node.
+        if self.flights.iter().all(|it| it.is_overdue)
+            && self.flights.len() < FLIGHTS_MAX
+            && spec.token.is_some()
+            && self.call.may_send()
+            && let Some(chosen) = pool.choose(
+                spec.token,
+                spec.kind,
+                &Vec::from_iter(self.call.tried()),
+                Need::Another,
+            )
         {
-            tries.add(flight);
+            let plan = self.plan(&mut pool.lock(), &chosen, now);
+            let _ = plan.filter(|_| pool.retry().take()).map(|plan| self.send(plan, &chosen));
         }
     }
 
-    fn send(
-        &self,
-        spec: &RequestSpec<'_>,
-        chosen: &Chosen,
-        flags: u8,
-    ) -> std::result::Result<InFlightAttempt, Unsent> {
-        let sent = self.pool.timer.clock.now();
-        let (id, receiver) = chosen.link.send_with_id(
-            spec.deadline,
-            chosen.known,
-            flags,
-            spec.request,
-            self.flush,
-        )?;
-        Ok(InFlightAttempt {
-            receiver,
-            id,
-            number: 0,
-            link: std::sync::Arc::clone(&chosen.link),
-            node: chosen.node,
-            sent,
-            alarm: sent.after_nanos(chosen.bound).after_nanos(spec.request.wait_nanos()),
-            is_overdue: false,
-            kind: spec.kind,
-        })
+    fn receive(&mut self, flight: &Flight, ending: Ending) {
+        let (pool, now) = (&self.client.pool, self.now());
+        let unknown = |what| Answer::failure(Status::MAY_BE_APPLIED, what);
+        let reply = match ending {
+            Ok(Ok(answer)) if self.is_behind(&answer) => {
+                pool.behind(flight.node);
+                self.stale = Some(answer);
+                // If three nodes have not seen the version, it may not exist.
+                self.call.limit_retries();
+                let what = "the node has not seen the specified version";
+                Answer::failure(Status::STALE_UNAVAILABLE, what)
+            }
+            Ok(Ok(answer)) => answer,
+            Ok(Err(Ended::TimedOut)) => unknown("no response before the deadline"),
+            Ok(Err(Ended::Lost)) | Err(oneshot::Canceled) => {
+                pool.lost(flight.node);
+                unknown("the connection was lost before the response")
+            }
+        };
+        if reply.status == Status::RATE_LIMITED {
+            pool.counters.rate_limited.add(1);
+        }
+        self.last_node = Some(flight.node);
+        let mut state = pool.lock();
+        if reply.status.class() == Class::Answered && pool.is_many() {
+            let health = &mut state.watch(flight.node, now, &pool.options).health;
+            health.answered(now, self.spec.kind, flight.sent);
+        }
+        // A node accepts no writes until its clock is correct.
+        if self.call.receive(&mut state.hedger, flight.number, reply, now) && pool.is_many() {
+            state.watch(flight.node, now, &pool.options).health.behind(now);
+        }
     }
 
-    /// Sends a request, after waiting for a connection and for room. On errors nothing was sent.
-    async fn start(&self, spec: &RequestSpec<'_>, tries: &mut Attempts) -> Result<()> {
-        if tries.span.is_none() {
-            tries.span = request_span(spec.request.opcode());
+    /// Whether a node has found a condition false because it has not received the named version yet: the version of a
+    /// key never decreases.
+    fn is_behind(&self, answer: &Answer) -> bool {
+        if answer.status != Status::CONDITION_FALSE
+            || self.spec.subject == Subject::Keys(Mode::Linearizable)
+        {
+            return false;
         }
-        loop {
-            let choose = || self.pool.choose(spec.token, spec.kind, &tries.tried, Need::Best);
-            let required = match spec.depends_on_replica() && self.pool.is_many() {
-                true => self.first_healthy_replica(spec, &tries.tried).await?,
-                false => None,
-            };
-            let Some(chosen) = required.or_else(choose) else {
-                self.reconnect(spec.deadline).await?;
-                if choose().is_none() {
-                    return Err(Error::Unreachable { what: "the connection was lost".to_owned() });
-                }
-                continue;
-            };
-            spec.check_feature(&chosen.link)?;
-            match self.send(spec, &chosen, 0) {
-                Ok(flight) => {
-                    if tries.count == 0 {
-                        tries.began = flight.sent;
-                        let is_read = spec.kind == Kind::Read && spec.token.is_some();
-                        let after = chosen.hedge_after.filter(|_| is_read);
-                        tries.hedge_at = after.map(|after| flight.sent.after_nanos(after));
+        let Outgoing::Operation(
+            Operation::Put(Put { options, .. }) | Operation::Delete(Delete { options, .. }),
+        ) = self.spec.request
+        else {
+            return false;
+        };
+        let (Condition::IfVersion(named), Ok(info)) =
+            (options.condition, decode_write(&answer.body))
+        else {
+            return false;
+        };
+        let live = info.version;
+        self.client.pool.is_many() && live != Version::default() && live.timestamp < named.timestamp
+    }
+
+    fn conclude(&mut self, outcome: Result<()>) -> Result<Answer> {
+        self.finish();
+        let pool = &self.client.pool;
+        let error = match outcome {
+            Err(error) if !self.call.has_entry_results() => error,
+            _ => match self.call.take_answer() {
+                answer if answer.status.class() == Class::Answered => {
+                    pool.counters.answered_us.add(self.now().nanos_since(self.began) / 1000);
+                    pool.retry().succeeded();
+                    self.call.node_to_avoid().into_iter().for_each(|node| pool.behind(node));
+                    // The nodes of unanswered attempts become doubtful, and are probed.
+                    for flight in &self.flights {
+                        pool.overdue(flight.node, &flight.link, Kind::Long, flight.sent);
                     }
-                    tries.add(flight);
-                    return Ok(());
+                    return Ok(answer);
                 }
-                Err(Unsent::WindowFull) => self.wait_for_room(spec, &chosen).await?,
-                Err(Unsent::TooBig { limit }) => return Err(too_big(limit)),
-                // The next choice excludes it.
-                Err(Unsent::Closing | Unsent::NotOpen) => {}
-            }
+                answer => error_of(answer.status, &answer.body),
+            },
+        };
+        match error {
+            // Earlier releases report "may be applied" when a read times out between nodes.
+            _ if !self.call.has_effect() => Err(error.for_read()),
+            _ if !self.call.is_uncertain() => self.stale.take().ok_or(error),
+            Error::MayBeApplied { .. } => Err(error),
+            // "Not started" holds only for the last attempt.
+            _ => Err(error.after_unknown_attempt()),
         }
     }
 
-    /// Waits until there may be room in the window of a connection, or the request should go to another node.
-    async fn wait_for_room(&self, spec: &RequestSpec<'_>, chosen: &Chosen) -> Result<()> {
-        let clock = &self.pool.timer.clock;
-        let mut room = chosen.link.wait_for_room(spec.request, spec.deadline);
-        loop {
-            // The request keeps its place in the queue while the node is healthy.
-            let (since, read_count) = (clock.now(), chosen.link.read_count());
-            let until = match self.pool.is_many() {
-                true => spec.deadline.min(since.after_nanos(chosen.bound)),
-                false => spec.deadline,
-            };
-            let is_woken = self.within(until, &mut room).await.is_some();
-            if clock.now() >= spec.deadline {
-                let what = "the server did not accept the request before the deadline";
-                return Err(Error::not_started(Status::BUSY, what));
-            }
-            // The calls whose requests fill the window may have ended, and then report no overdue reply.
-            if !is_woken && chosen.link.read_count() == read_count {
-                self.pool.overdue(chosen.node, &chosen.link, spec.kind, since);
-            }
-            if is_woken || !chosen.link.is_usable() || !self.pool.is_healthy(chosen.node) {
-                return Ok(());
-            }
+    fn finish(&mut self) {
+        if !self.call.is_finished()
+            && let Some(mut state) = self.client.pool.lock_for_drop()
+        {
+            self.call.finish(&mut state.hedger, self.now());
         }
+    }
+}
+
+/// The error in a reply that is no answer.
+pub(super) fn error_of(status: Status, body: &[u8]) -> Error {
+    decode_failure(status, body).map_or_else(|it| Error::may_be_applied(it.0), |it| Error::of(&it))
+}
+
+impl Drop for Race<'_> {
+    fn drop(&mut self) {
+        self.finish();
     }
 }

@@ -13,8 +13,8 @@ use annulus_wire::status::{Class, Status};
 
 use super::Client;
 use super::order::{Intent, KeyUse};
-use super::retry::{Cost, RetryWindow};
 use super::types::{BatchAnswer, BatchOperation, Error, Result};
+use crate::hedging::{Cost, NoRetry, Pause, RetryWindow};
 
 /// Each round of reads that did not fit uses requests that are this many times smaller.
 const SHRINK_FACTOR: usize = 8;
@@ -93,36 +93,29 @@ impl<'a> Resender<'a> {
         let pool = &self.client.pool;
         let now = pool.timer.clock.now();
         self.window.note_attempt(self.round_began, now);
-        let cost = self.window.discount(if is_free { Cost::Free } else { Cost::Budget });
-        if pool.retry().lacks(cost) && limited.is_empty() {
-            note_empty_budget(results, &all);
-            return false;
-        }
-        let left = self.window.left(now, self.deadline);
-        let attempt = self.failed_rounds.saturating_sub(1);
-        let plan = |indexes: Vec<usize>, cost| {
+        let round = self.failed_rounds.saturating_sub(1);
+        let mut plan = |indexes: &[usize], cost| {
             let pauses = indexes.iter().filter_map(|index| retry_after(results[*index].as_ref()));
-            let pause = pool.retry().next_within(left, attempt, pauses.max()?, cost)?;
-            Some((indexes, pause))
+            let pause = Pause { round, at_least: pauses.max().unwrap_or_default(), cost };
+            self.window.next(&mut pool.retry(), pause, now, self.deadline)
         };
-        let planned = plan(all, cost);
-        let Some((indexes, pause)) = planned.or_else(|| plan(limited, Cost::Free)) else {
-            return false;
+        let (planned, indexes) = match plan(&all, if is_free { Cost::Free } else { Cost::Budget }) {
+            Err(_) if !limited.is_empty() => (plan(&limited, Cost::Free), limited),
+            planned => (planned, all),
         };
-        self.round_began = pool.timer.clock.after(pause);
+        if planned == Err(NoRetry::EmptyBudget) {
+            for index in &indexes {
+                if let Some(Err(error)) = &mut results[*index] {
+                    error.note_empty_budget();
+                }
+            }
+        }
+        let Ok(until) = planned else { return false };
+        self.round_began = until;
         // A dropped timer releases its waits: the client is being dropped.
         let _ = pool.timer.wait_until(self.round_began).await;
         indexes.into_iter().for_each(|index| results[index] = None);
         true
-    }
-}
-
-/// Adds to the errors of these operations why they were not resent.
-pub(super) fn note_empty_budget(results: &mut [Option<Result<BatchAnswer>>], indexes: &[usize]) {
-    for &index in indexes {
-        if let Some(Err(error)) = &mut results[index] {
-            error.note_empty_budget();
-        }
     }
 }
 

@@ -19,6 +19,7 @@ use super::race::RequestSpec;
 use super::target::protocol_error;
 use super::types::{Error, Read, Result};
 use super::{Effect, Namespace};
+use crate::hedging::Subject;
 
 /// Options of a scan. By default, a scan returns all live records of the namespace with their values.
 #[derive(Clone, Copy, Debug)]
@@ -219,11 +220,11 @@ impl Namespace {
                 let spec = RequestSpec {
                     token,
                     request,
-                    effect: Effect::None,
+                    subject: Subject::Keys(self.mode()),
                     kind: Kind::Long,
                     deadline,
                 };
-                match client.settle_read(&spec, self.mode()).await {
+                match client.settle(&spec).await {
                     Err(error) if follower.should_resend(scan.namespace, &error).await => {}
                     answer => return Ok((scan.namespace, answer.map_err(|it| self.explain(it))?)),
                 }

@@ -8,27 +8,25 @@ use std::task::Poll;
 use annulus_model::limits::TTL_MS_MAX;
 use annulus_model::{Instant, NamespaceId, OriginId, Token};
 use annulus_wire::codec::Malformed;
-use annulus_wire::fields::{Condition, OnceId, OperationFlags, Ttl};
-use annulus_wire::hello::{FEATURE_MOMENT, FEATURE_ONCE, Mode};
+use annulus_wire::fields::{Condition, OperationFlags, Ttl};
+use annulus_wire::hello::{FEATURE_MOMENT, Mode};
 use annulus_wire::operation::{self, Delete, Get, Operation, Put};
 use annulus_wire::request::{Outgoing, Refusal};
-use annulus_wire::response::{Failure, ReadReply, decode_batch, decode_failure, decode_write};
+use annulus_wire::response::{Failure, ReadReply, decode_batch, decode_write};
 use annulus_wire::status::{Class, Status};
 
-use super::batch_once::BatchOnce;
+use super::Client;
 use super::health::Kind;
 use super::link::Answer;
-use super::once::OnceGuard;
-use super::race::{Attempts, RequestSpec};
+use super::race::{RequestSpec, error_of};
 use super::types::{
     BatchAnswer, BatchOperation, Error, Read, ReadOptions, Result, WriteOptions, Written,
 };
-use super::{Client, Effect};
-use crate::hedging::replica_set;
+use crate::hedging::{Subject, replica_set};
 
 /// Writes above this size, in bytes, are `Kind::Long`: their latency depends on their size.
 const LONG_SIZE_MIN: usize = 32 << 10;
-/// Size of the idempotency key or the bounds that a hedged call may add to a write, in bytes.
+/// Size of the idempotency key or the bounds that a call may add to a write, in bytes.
 const ONCE_SIZE: usize = 16;
 
 /// What a write does with its key.
@@ -51,21 +49,11 @@ struct Part<'a> {
     is_single: bool,
 }
 
-/// A part whose response is outstanding.
-struct SentPart<'a> {
-    part: &'a Part<'a>,
-    spec: RequestSpec<'a>,
-    /// `None` for a hedged call, which begins when it is settled.
-    tries: Option<Result<Attempts>>,
-}
-
 /// One namespace, by its ID, and the client of the current process: builds and sends requests.
 pub(super) struct Target<'c> {
     pub(super) client: &'c Client,
     pub(super) id: NamespaceId,
     pub(super) mode: Mode,
-    /// The nodes offer the feature `HEDGE`.
-    pub(super) is_hedging: bool,
     pub(super) hash_seed: u64,
 }
 
@@ -85,12 +73,7 @@ impl Target<'_> {
         options: &ReadOptions,
         deadline: Instant,
     ) -> Result<Read> {
-        let get = self.get_operation(key, options)?;
-        let request = Outgoing::Operation(get);
-        let (token, kind, effect) = (Some(get.token()), Kind::Read, Effect::None);
-        let spec = RequestSpec { token, request: &request, effect, kind, deadline };
-        let answer = self.client.settle_read(&spec, self.mode).await?;
-        read_of(&answer.body)
+        read_of(&self.send(self.get_operation(key, options)?, Kind::Read, deadline).await?.body)
     }
 
     /// Executes the operations that have no result yet, at most `count_max` in a request.
@@ -101,48 +84,17 @@ impl Target<'_> {
         deadline: Instant,
         results: &mut [Option<Result<BatchAnswer>>],
     ) {
-        let mut once = self.once().map(|guard| {
-            BatchOnce::new(guard, operations, results, self.client.pool.timer.clock.now())
-        });
-        loop {
-            self.send_batch(operations, count_max, &mut once, deadline, results).await;
-            let Some(once) = &mut once else { return };
-            if !once.clear_unsettled(self.client, deadline, results).await {
-                return;
-            }
-        }
-    }
-
-    async fn send_batch(
-        &self,
-        operations: &[BatchOperation],
-        count_max: usize,
-        once: &mut Option<BatchOnce<'_>>,
-        deadline: Instant,
-        results: &mut [Option<Result<BatchAnswer>>],
-    ) {
-        let parts = self.split(operations, count_max, once.as_ref(), results);
-        let requests: Vec<Outgoing<'_>> = parts.iter().map(Part::request).collect();
-        let mut sent: Vec<SentPart<'_>> = Vec::new();
-        for (part, request) in parts.iter().zip(&requests) {
-            let wire = &part.operations;
+        let (parts, mut begun) = (self.split(operations, count_max, results), 0);
+        for (at, part) in parts.iter().enumerate() {
             // Only the parts of one shard can have a key in common, and they are adjacent.
-            let is_of_shard = |earlier: &&SentPart<'_>| earlier.part.replica == part.replica;
-            let mut of_shard = sent.iter().rev().take_while(is_of_shard);
-            if of_shard.any(|earlier| share_a_key(&earlier.part.operations, wire)) {
-                self.settle_parts(std::mem::take(&mut sent), once, results).await;
+            let mut of_shard =
+                parts[begun..at].iter().rev().take_while(|it| it.replica == part.replica);
+            if of_shard.any(|earlier| share_a_key(&earlier.operations, &part.operations)) {
+                self.settle_parts(&parts[begun..at], deadline, results).await;
+                begun = at;
             }
-            let effect = self.hedged_effect(effect_of(wire));
-            let token = wire.first().map(Operation::token);
-            let spec = RequestSpec { token, request, effect, kind: Kind::Long, deadline };
-            let tries = if self.is_hedging {
-                None
-            } else {
-                Some(Attempts::begin(self.client, &spec).await)
-            };
-            sent.push(SentPart { part, spec, tries });
         }
-        self.settle_parts(sent, once, results).await;
+        self.settle_parts(&parts[begun..], deadline, results).await;
         for (operation, result) in operations.iter().zip(results) {
             if let BatchOperation::Delete { .. } = operation
                 && let Some(Ok(BatchAnswer::Read(read))) =
@@ -153,35 +105,20 @@ impl Target<'_> {
         }
     }
 
-    /// Waits for the answers to parts of a batch.
+    /// Sends parts of a batch, and waits for their answers. They run at the same time, because each has its own delays.
     async fn settle_parts(
         &self,
-        sent: Vec<SentPart<'_>>,
-        once: &mut Option<BatchOnce<'_>>,
+        parts: &[Part<'_>],
+        deadline: Instant,
         results: &mut [Option<Result<BatchAnswer>>],
     ) {
-        let mut calls = Vec::new();
-        for SentPart { part, spec, tries } in sent {
-            let Some(tries) = tries else {
-                calls.push((
-                    part,
-                    Box::pin(async move { self.client.settle_hedged(&spec, self.mode).await }),
-                ));
-                continue;
-            };
-            let answer = match tries {
-                Ok(mut tries) => {
-                    let answer = self.client.settle(&spec, &mut tries).await;
-                    if let Some(once) = once.as_mut().filter(|_| tries.has_unknown_outcome()) {
-                        once.note_unknown(&part.indexes);
-                    }
-                    answer
-                }
-                Err(error) => Err(error),
-            };
-            fill_results(part, answer, results);
-        }
-        // These run at the same time, because each has its own delays.
+        let settle = async |part: &Part<'_>| {
+            let (token, request) = (part.operations.first().map(Operation::token), &part.request());
+            let subject = Subject::Keys(self.mode);
+            let spec = RequestSpec { token, request, subject, kind: Kind::Long, deadline };
+            self.client.settle(&spec).await
+        };
+        let mut calls = Vec::from_iter(parts.iter().map(|part| (part, Box::pin(settle(part)))));
         std::future::poll_fn(|context| {
             calls.retain_mut(|(part, call)| {
                 call.as_mut()
@@ -194,23 +131,6 @@ impl Target<'_> {
         .await;
     }
 
-    /// A hedged call adds the idempotency keys itself.
-    fn hedged_effect(&self, effect: Effect) -> Effect {
-        let gets_ids = self.is_hedging && self.mode == Mode::Linearizable && effect != Effect::None;
-        if gets_ids { Effect::Once } else { effect }
-    }
-
-    /// A once-id for a write, if the namespace and the server support them, and the call is not hedged.
-    fn once(&self) -> Option<OnceGuard<'_>> {
-        if self.is_hedging {
-            return None;
-        }
-        let pool = &self.client.pool;
-        let features = pool.welcome().map_or(0, |welcome| welcome.features);
-        let is_remembered = self.mode == Mode::Linearizable && features & FEATURE_ONCE != 0;
-        is_remembered.then(|| OnceGuard::begin(pool))
-    }
-
     fn supports_absolute_ttl(&self) -> bool {
         self.client.pool.welcome().is_some_and(|welcome| welcome.features & FEATURE_MOMENT != 0)
     }
@@ -218,11 +138,10 @@ impl Target<'_> {
     /// The time to live until `moment`, for servers that do not support `Ttl::At`.
     pub(super) fn time_left(&self, moment: u64) -> Ttl {
         let pool = &self.client.pool;
-        let now = pool.lock().ids.wall_us(pool.timer.clock.now()) / 1000;
+        let now = pool.lock().hedger.server_time_us(pool.timer.clock.now()) / 1000;
         Ttl::Millis(moment.saturating_sub(now).max(1))
     }
 
-    /// Sends a write, with a once-id if that is supported.
     pub(super) async fn write(
         &self,
         key: &[u8],
@@ -230,51 +149,28 @@ impl Target<'_> {
         options: &WriteOptions,
         deadline: Instant,
     ) -> Result<Written> {
-        let operation = |once| match mutation {
-            Mutation::Put(value) => self.put_operation(key, value, options, once),
-            Mutation::Delete => self.delete_operation(key, options, once),
-            Mutation::Add(delta) => self.put_operation(key, delta, options, once),
+        let mut operation = match mutation {
+            Mutation::Put(value) => self.put_operation(key, value, options)?,
+            Mutation::Delete => self.delete_operation(key, options)?,
+            Mutation::Add(delta) => self.put_operation(key, delta, options)?,
         };
-        if let Mutation::Add(_) = mutation
-            && let Operation::Put(mut put) = operation(None)?
-        {
+        if let (Mutation::Add(_), Operation::Put(put)) = (mutation, &mut operation) {
             put.options.flags = put.options.flags.with(OperationFlags::ADD);
-            return self.send(Operation::Put(put), Effect::Again, deadline).await;
         }
-        if let Some(once) = self.once() {
-            let effect = match options.condition {
-                Condition::IfAbsent => Effect::OnceIfAbsent,
-                Condition::IfVersion(_) | Condition::Always => Effect::Once,
-            };
-            match self.send(operation(Some(once.id))?, effect, deadline).await {
-                // No copy was applied, or the error would be `MayBeApplied`.
-                Err(Error::Refused { status: Status::OLD_ID, .. }) => {}
-                result => return result,
-            }
-        }
-        let effect = match options.condition {
-            Condition::IfVersion(version) => Effect::Versioned(version),
-            // An absent key can have been written and deleted in between.
-            Condition::IfAbsent | Condition::Always => Effect::Again,
-        };
-        self.send(operation(None)?, self.hedged_effect(effect), deadline).await
+        let kind = if operation.size() > LONG_SIZE_MIN { Kind::Long } else { Kind::Write };
+        let answer = self.send(operation, kind, deadline).await?;
+        written_of(answer.status, &answer.body)
     }
 
     async fn send(
         &self,
         operation: Operation<'_>,
-        effect: Effect,
+        kind: Kind,
         deadline: Instant,
-    ) -> Result<Written> {
-        let kind = if operation.size() > LONG_SIZE_MIN { Kind::Long } else { Kind::Write };
-        let request = Outgoing::Operation(operation);
-        let token = Some(operation.token());
-        let spec = RequestSpec { token, request: &request, effect, kind, deadline };
-        let answer = match self.is_hedging {
-            true => self.client.settle_hedged(&spec, self.mode).await?,
-            false => self.client.settle(&spec, Attempts::default()).await?,
-        };
-        written_of(answer.status, &answer.body)
+    ) -> Result<Answer> {
+        let (token, request) = (Some(operation.token()), &Outgoing::Operation(operation));
+        let subject = Subject::Keys(self.mode);
+        self.client.settle(&RequestSpec { token, request, subject, kind, deadline }).await
     }
 
     fn get_operation<'a>(&self, key: &'a [u8], options: &ReadOptions) -> Result<Operation<'a>> {
@@ -296,7 +192,6 @@ impl Target<'_> {
         key: &'a [u8],
         value: &'a [u8],
         options: &'a WriteOptions,
-        once: Option<OnceId>,
     ) -> Result<Operation<'a>> {
         let ttl = match options.ttl {
             Ttl::At(moment) if !self.supports_absolute_ttl() => self.time_left(moment),
@@ -319,7 +214,7 @@ impl Target<'_> {
             return Err(too_big("value", limit as usize));
         }
         let token = self.write_token(key, options)?;
-        let options = write_options(options, once);
+        let options = write_options(options);
         let value = value.into();
         Ok(Operation::Put(Put { token, namespace: self.id, key, value, ttl, options }))
     }
@@ -328,10 +223,9 @@ impl Target<'_> {
         &self,
         key: &'a [u8],
         options: &'a WriteOptions,
-        once: Option<OnceId>,
     ) -> Result<Operation<'a>> {
         let token = self.write_token(key, options)?;
-        let options = write_options(options, once);
+        let options = write_options(options);
         Ok(Operation::Delete(Delete { token, namespace: self.id, key, options }))
     }
 
@@ -363,13 +257,12 @@ impl Target<'_> {
         &self,
         operations: &'a [BatchOperation],
         count_max: usize,
-        once: Option<&BatchOnce<'_>>,
         results: &mut [Option<Result<BatchAnswer>>],
     ) -> Vec<Part<'a>> {
         let Some(welcome) = self.client.pool.welcome() else { return Vec::new() };
         let (now, mut state) = (self.client.pool.timer.clock.now(), self.client.pool.lock());
         let routes = Arc::clone(&state.routes);
-        let is_by_set = self.is_hedging
+        let is_by_set = self.client.pool.is_hedging()
             && (state.hedger.splits_by_replica_set(self.mode, now) || !state.probed.is_empty());
         drop(state);
         let mut keyed = Vec::new();
@@ -377,11 +270,10 @@ impl Target<'_> {
             if results[index].is_some() {
                 continue;
             }
-            let once = once.and_then(|once| once.id_of(index));
             let made = match operation {
                 BatchOperation::Get { key, options } => self.get_operation(key, options),
                 BatchOperation::Put { key, value, options } => {
-                    self.put_operation(key, value, options, once)
+                    self.put_operation(key, value, options)
                 }
                 // The protocol has no such delete: a read checks the condition.
                 BatchOperation::Delete { key, options }
@@ -389,9 +281,7 @@ impl Target<'_> {
                 {
                     self.get_operation(key, &options.of_read())
                 }
-                BatchOperation::Delete { key, options } => {
-                    self.delete_operation(key, options, once)
-                }
+                BatchOperation::Delete { key, options } => self.delete_operation(key, options),
             };
             match made {
                 Ok(operation) => {
@@ -411,7 +301,7 @@ impl Target<'_> {
         let (mut bytes, bytes_max) = (0, welcome.limits.message_size_max as usize);
         let count_max = count_max.min(welcome.limits.batch_count_max as usize);
         for (replica, index, operation) in keyed {
-            let may_grow = self.is_hedging && !matches!(operation, Operation::Get(_));
+            let may_grow = !matches!(operation, Operation::Get(_));
             let size = operation.size() + if may_grow { ONCE_SIZE } else { 0 };
             match parts.last_mut() {
                 Some(part)
@@ -439,23 +329,6 @@ impl Target<'_> {
     }
 }
 
-/// What a second copy of a request with these operations would do.
-fn effect_of(operations: &[Operation<'_>]) -> Effect {
-    let mut writes = operations
-        .iter()
-        .filter_map(|operation| match operation {
-            Operation::Get(_) => None,
-            Operation::Put(Put { options, .. }) | Operation::Delete(Delete { options, .. }) => {
-                Some(options.once)
-            }
-        })
-        .peekable();
-    if writes.peek().is_none() {
-        return Effect::None;
-    }
-    if writes.all(|once| once.is_some()) { Effect::Once } else { Effect::Again }
-}
-
 fn share_a_key(one: &[Operation<'_>], other: &[Operation<'_>]) -> bool {
     let mut tokens: Vec<Token> = one.iter().map(Operation::key_token).collect();
     tokens.sort_unstable();
@@ -471,11 +344,7 @@ fn fill_results(
     let mut fill = |at: usize, status: Status, body: &[u8]| {
         if let (Some(&index), Some(operation)) = (indexes.get(at), operations.get(at)) {
             results[index] = Some(match operation {
-                _ if status.class() != Class::Answered => Err(decode_failure(status, body)
-                    .map_or_else(
-                        |malformed| Error::may_be_applied(malformed.0),
-                        |failure| Error::of(&failure),
-                    )),
+                _ if status.class() != Class::Answered => Err(error_of(status, body)),
                 Operation::Get(_) => read_of(body).map(BatchAnswer::Read),
                 _ => written_of(status, body).map(BatchAnswer::Written),
             });
@@ -538,14 +407,14 @@ pub(super) fn too_big(what: &str, limit: usize) -> Error {
     Error::Refused { status: Status::TOO_BIG, detail: limit as u64, message: what.to_owned() }
 }
 
-fn write_options(options: &WriteOptions, once: Option<OnceId>) -> operation::WriteOptions<'_> {
+fn write_options(options: &WriteOptions) -> operation::WriteOptions<'_> {
     operation::WriteOptions {
         level: options.level,
         primary: options.primary,
         durable: options.durable,
         condition: options.condition,
         context: options.context.as_ref().map(|context| context.0.as_slice()),
-        once,
+        once: None,
         flags: options.flags.without(OperationFlags::HEDGING.with(OperationFlags::ADD)),
     }
 }

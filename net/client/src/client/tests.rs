@@ -26,7 +26,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use annulus_model::{Dot, Instant, NamespaceId, OriginId, Record, Timestamp};
+use annulus_model::{Dot, Instant, NamespaceId, OriginId, Record, Timestamp, Token};
 use annulus_net::server_connection::{
     ConnectionOptions, MemoryBudget, Received, Replies, ServerConnection, ServerInfo, Ticket,
 };

@@ -94,7 +94,7 @@ impl Namespace {
     ) -> std::result::Result<Option<Vec<u8>>, E> {
         let client = self.client.local()?;
         let attempts = pin!(self.attempt_updates(&client, queue, key, options, change));
-        client.in_this_process(Effect::Again, attempts).await?
+        client.in_this_process(Effect::Write, attempts).await?
     }
 
     async fn attempt_updates<E: From<Error>>(

@@ -20,7 +20,8 @@ use super::persistent::NEVER;
 use super::race::RequestSpec;
 use super::target::read_of;
 use super::types::{Error, Read, ReadOptions, Result};
-use super::{BlockingNamespace, Client, Effect, Namespace, PageStream, block_on};
+use super::{BlockingNamespace, Client, Namespace, PageStream, block_on};
+use crate::hedging::Subject;
 
 /// How long a node may hold a request, in milliseconds. An abandoned watch occupies it for as long.
 const WAIT_MS: u32 = 30_000;
@@ -162,7 +163,7 @@ impl KeyWatcher {
             let body = WatchRequest { token, namespace: id, key, flags, version, wait_ms }.to_vec();
             let (token, request) = (Some(token), &Outgoing::Changes(&body));
             let spec =
-                RequestSpec { token, request, effect: Effect::None, kind: Kind::Long, deadline };
+                RequestSpec { token, request, subject: Subject::Query, kind: Kind::Long, deadline };
             match client.attempt_watch(&spec, failed_node).await {
                 Ok(answer) => return read_of(&answer.body),
                 Err(error) if follower.should_resend(id, &error).await => {}

@@ -1,4 +1,4 @@
-//! The attempts of one request: an operation, a batch for one shard, or a page.
+//! The attempts of one request: an operation, a batch for one shard, a page, or a command.
 //!
 //! The driver sends each attempt with [`Call::plan`], [`Call::request`] and [`Call::note_sent`], and reports its end to
 //! [`Call::receive`]. After that and at [`Call::wake_at`], it follows [`Call::step`]. It must end every call with
@@ -9,16 +9,18 @@
 mod replies;
 mod routing;
 
-use annulus_model::{Instant, OriginId, Timestamp};
-use annulus_wire::fields::{Condition, Level, OperationFlags, TimestampBounds};
+use annulus_model::{Instant, NamespaceId, OriginId, Timestamp};
+use annulus_wire::fields::{Condition, Level, OnceId, OperationFlags, TimestampBounds};
 use annulus_wire::frame::flag;
 use annulus_wire::hello::{Mode, Replica};
 use annulus_wire::operation::{Delete, Operation, Put};
 use annulus_wire::request::Outgoing;
+use annulus_wire::status::Status;
 
 use super::bounds::advanced;
 use super::delay::{LatencyClass, Work, doubled};
-use super::entry::{Entries, Entry, Protection, write_options};
+use super::entry::{Entries, Entry, Protection, Subject, write_options};
+use super::retry::RetryWindow;
 use super::slow::{SentRequest, Speed};
 use super::{Answer, Connection, Hedger, MS};
 
@@ -35,7 +37,9 @@ pub struct Destination<'a> {
     pub node: OriginId,
     /// The connection has negotiated `HEDGE`.
     pub has_feature: bool,
-    /// The replicas of the key, in order of preference.
+    /// It has negotiated `ONCE`.
+    pub has_idempotency_keys: bool,
+    /// The replicas of the key, in order of preference. Empty if the request has no key.
     pub replicas: &'a [Replica],
     /// The first of them is down or avoided.
     pub is_first_impaired: bool,
@@ -48,6 +52,8 @@ pub struct Plan {
     has_feature: bool,
     /// An earlier attempt is unanswered.
     is_hedge: bool,
+    /// It is a hedge, and no node has refused an earlier one as too costly.
+    is_marked: bool,
     flags: OperationFlags,
     floor: Option<Timestamp>,
     /// Removed when the attempt is refused.
@@ -76,12 +82,13 @@ enum Urgency {
 
 /// One request, from its first attempt to its final reply.
 pub struct Call<C> {
-    mode: Mode,
+    is_lww: bool,
     class: LatencyClass,
     /// Of the request, in bytes.
     size: usize,
     deadline: Instant,
     entries: Entries,
+    shared_id: Option<OnceId>,
     attempts: Vec<Attempt<C>>,
     /// The receiving replica checks a condition by itself, so slowness must not change the route.
     is_pinned: bool,
@@ -97,34 +104,45 @@ pub struct Call<C> {
     late_arrivals: usize,
     passed_caps: usize,
     unavailable: Option<OriginId>,
+    /// Set when a node has refused a hedge with `BUSY`. No other one is sent before this time.
+    hedges_resume_at: Option<Instant>,
+    /// The failure that has caused the last [`Step::Retry`]: its status and its `retry_after_ms`.
+    refusal: Option<(Status, u32)>,
+    retries: u32,
+    window: RetryWindow,
+    has_few_retries: bool,
     is_finished: bool,
 }
 
 impl<C: Connection> Call<C> {
     /// The writes of `request` have neither idempotency keys nor bounds.
     #[must_use]
-    pub fn new(request: &Outgoing<'_>, mode: Mode, deadline: Instant) -> Call<C> {
+    pub fn new(request: &Outgoing<'_>, subject: Subject, deadline: Instant) -> Call<C> {
         let operations = match request {
             Outgoing::Operation(one) => std::slice::from_ref(one),
             Outgoing::Batch(operations) => *operations,
             _ => &[],
         };
         let size = request.size();
-        let class = match request {
-            Outgoing::Scan(scan) => {
+        let class = match (request, subject) {
+            (Outgoing::Scan(scan), _) => {
                 let level = scan.selection().map_or(Level::Default, |it| it.level);
                 LatencyClass::new(scan.namespace, Work::Page, level, size)
             }
-            Outgoing::Batch(_) => class_of(operations, mode, size).of_batch(),
-            _ => class_of(operations, mode, size),
+            (Outgoing::Batch(_), Subject::Keys(mode)) => {
+                class_of(operations, mode, size).of_batch()
+            }
+            (_, Subject::Keys(mode)) => class_of(operations, mode, size),
+            _ => LatencyClass::new(NamespaceId(0), Work::Other, Level::Default, 0),
         };
         let mut writes = operations.iter().filter_map(write_options);
         Call {
-            mode,
+            is_lww: subject == Subject::Keys(Mode::Lww),
             class,
             size,
             deadline,
-            entries: Entries::of(request, mode),
+            entries: Entries::of(request, subject),
+            shared_id: None,
             attempts: Vec::with_capacity(1),
             is_pinned: class.work == Work::Write
                 && writes.any(|it| it.condition != Condition::Always),
@@ -141,6 +159,11 @@ impl<C: Connection> Call<C> {
             late_arrivals: 0,
             passed_caps: 0,
             unavailable: None,
+            hedges_resume_at: None,
+            refusal: None,
+            retries: 0,
+            window: RetryWindow::default(),
+            has_few_retries: matches!(request, Outgoing::Changes(_)),
             is_finished: false,
         }
     }
@@ -152,11 +175,15 @@ impl<C: Connection> Call<C> {
         to: Destination<'_>,
         now: Instant,
     ) -> Option<Plan> {
-        let Destination { node, has_feature, replicas, is_first_impaired } = to;
-        if !self.may_send() || (!has_feature && self.highest_cap().is_some()) {
+        let Destination { node, has_feature, has_idempotency_keys, replicas, is_first_impaired } =
+            to;
+        if !self.may_send()
+            || (!has_feature && self.highest_cap().is_some())
+            || (!has_idempotency_keys && self.entries.open().any(|it| it.id.is_some()))
+        {
             return None;
         }
-        if self.attempts.is_empty() {
+        if self.attempts.is_empty() && self.class.work != Work::Other {
             self.delay_nanos = hedger.delays.nanos(self.class);
             self.watches_latency =
                 hedger.options.percent > 0 && replicas.len() > 1 && !self.needs_all;
@@ -176,14 +203,16 @@ impl<C: Connection> Call<C> {
             hedger.timestamps.note_rerouting(now);
         }
         let (is_hedge, flags) = (self.awaited().is_some(), OperationFlags::default());
-        let mut plan = Plan { replica, has_feature, is_hedge, flags, floor: None, cap: None };
+        let is_marked = is_hedge && self.hedges_resume_at.is_none();
+        let mut plan =
+            Plan { replica, has_feature, is_hedge, is_marked, flags, floor: None, cap: None };
         if self.class.work == Work::LinearizableWrite {
-            self.take_ids(hedger, now);
+            self.take_ids(hedger, to, now);
             let is_repeated = is_hedge || self.entries.open().any(Entry::is_uncertain);
             plan.flags = (plan.flags)
                 .with_if(has_feature && is_repeated, OperationFlags::REPEATED)
                 .with_if(has_feature && is_substitute, OperationFlags::DIRECT);
-        } else if self.class.work == Work::Write && self.mode == Mode::Lww {
+        } else if self.class.work == Work::Write && self.is_lww {
             self.choose_bounds(hedger, &mut plan, replicas.len(), now);
         }
         Some(plan)
@@ -239,6 +268,18 @@ impl<C: Connection> Call<C> {
         nanos < self.delay_nanos
     }
 
+    /// Whether the request has a condition that the receiving replica checks by itself.
+    #[must_use]
+    pub fn is_pinned(&self) -> bool {
+        self.is_pinned
+    }
+
+    /// Whether the request changes anything.
+    #[must_use]
+    pub fn has_effect(&self) -> bool {
+        self.entries.iter().any(Entry::has_effect)
+    }
+
     /// Whether another attempt would be safe now.
     #[must_use]
     pub fn may_send(&self) -> bool {
@@ -258,12 +299,20 @@ impl<C: Connection> Call<C> {
         self.attempts.iter().filter_map(|it| it.plan.cap).max()
     }
 
-    fn take_ids(&mut self, hedger: &mut Hedger<C>, now: Instant) {
+    fn take_ids(&mut self, hedger: &mut Hedger<C>, to: Destination<'_>, now: Instant) {
         let number = hedger.ids.next_number(hedger.timestamps.wall_us(now));
         for entry in
             self.entries.open_mut().filter(|it| it.protection == Protection::IdempotencyKey)
         {
-            entry.id.get_or_insert_with(|| hedger.ids.take(entry.key, number));
+            match entry.id {
+                Some(_) => {}
+                None if !to.has_idempotency_keys => entry.protection = Protection::Nothing,
+                None if to.has_feature => entry.id = Some(hedger.ids.take(entry.key, number)),
+                None => {
+                    entry.id =
+                        Some(*self.shared_id.get_or_insert_with(|| hedger.ids.take_shared(number)))
+                }
+            }
         }
     }
 
@@ -307,7 +356,7 @@ impl Plan {
     /// The flags of the attempt's frames.
     #[must_use]
     pub fn frame_flags(&self) -> u8 {
-        if self.is_hedge { flag::HEDGED } else { 0 }
+        if self.is_marked { flag::HEDGED } else { 0 }
     }
 
     fn apply<'a>(&self, entry: &Entry, mut operation: Operation<'a>) -> Operation<'a> {

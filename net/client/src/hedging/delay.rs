@@ -1,24 +1,22 @@
 //! How long an attempt may take before the next one is sent, by class of request.
 //!
 //! The delay follows the usual latency of its class, but is at least the class's *floor*. The floor begins high, because
-//! one sample says little. A *needless* hedge raises it again, until later calls have made up for the hedge.
+//! one sample says little. A *needless* hedge raises it again, until later calls or a useful hedge have made up for it.
 //!
 //! Invariants: a sample counts as at most twice the present delay, so one long pause does not hide the next one. A floor
-//! falls only while needless hedges are at most 1% of the calls and of the bytes of their class.
+//! falls only while needless hedges exceed the useful ones by at most 1% of the calls and of the bytes of their class.
 
 use std::collections::BTreeMap;
 
 use annulus_model::NamespaceId;
+use annulus_model::internal::HedgeDelay;
 use annulus_wire::fields::Level;
 
 use super::MS;
 
-const DELAY_NANOS_MIN: u64 = 2 * MS;
 const FIRST_DELAY_NANOS_MIN: u64 = 20 * MS;
 /// Allows for 20 MB/s.
 const TRANSFER_NANOS_PER_BYTE: u64 = 50;
-/// The mean and the deviation are those of about this many samples.
-const SAMPLES_MAX: u64 = 32;
 /// A needless hedge is made up for by this many calls, and by this multiple of its bytes.
 const DEBT_FACTOR: u64 = 100;
 /// All estimates are forgotten beyond this number of classes. Most of those belong to dropped namespaces.
@@ -30,6 +28,8 @@ pub(super) enum Work {
     Page,
     Write,
     LinearizableWrite,
+    /// Any request that is not about keys. It has no usual latency.
+    Other,
 }
 
 /// Requests with a similar latency.
@@ -51,13 +51,13 @@ pub(super) struct Sample {
     pub(super) bytes: u64,
     /// The call's delay, if that was too short and has caused a needless hedge.
     pub(super) short_delay_nanos: Option<u64>,
+    /// It is a hedge that has overtaken an earlier attempt, so one node was slow, and not the request.
+    pub(super) has_overtaken: bool,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Latency {
-    sample_count: u64,
-    mean_nanos: u64,
-    deviation_nanos: u64,
+    usual: HedgeDelay,
     floor_nanos: u64,
     debt_calls: u64,
     debt_bytes: u64,
@@ -90,22 +90,13 @@ impl LatencyClass {
 
 impl Latency {
     fn delay_nanos(&self) -> u64 {
-        (2 * self.mean_nanos + 4 * self.deviation_nanos).max(self.floor_nanos)
-    }
-
-    fn add(&mut self, nanos: u64) {
-        self.sample_count = (self.sample_count + 1).min(SAMPLES_MAX);
-        let count = self.sample_count;
-        let smooth = |old: u64, new: u64| old - old / count + new / count;
-        let deviation = if count == 1 { 0 } else { nanos.abs_diff(self.mean_nanos) };
-        self.deviation_nanos = smooth(self.deviation_nanos, deviation);
-        self.mean_nanos = smooth(self.mean_nanos, nanos);
+        self.usual.nanos_or(0).max(self.floor_nanos)
     }
 }
 
 impl Delays {
     pub(super) fn new(nanos_min: u64) -> Delays {
-        let nanos_min = nanos_min.max(DELAY_NANOS_MIN);
+        let nanos_min = nanos_min.max(HedgeDelay::NANOS_MIN);
         Delays { nanos_min, server_nanos: 0, handshake_nanos: None, by_class: BTreeMap::new() }
     }
 
@@ -126,7 +117,7 @@ impl Delays {
         }
         let latency =
             self.by_class.entry(class).or_insert(Latency { floor_nanos, ..Latency::default() });
-        latency.add(sample.nanos.min(latency.delay_nanos().max(nanos_min).saturating_mul(2)));
+        latency.usual.add(sample.nanos, latency.delay_nanos().max(nanos_min));
         if let Some(short) = sample.short_delay_nanos {
             // The size of a reply is not known beforehand, so the delay of its whole class must cover it.
             let explained =
@@ -135,18 +126,22 @@ impl Delays {
             latency.debt_calls += DEBT_FACTOR;
             latency.debt_bytes += DEBT_FACTOR * sample.bytes;
         }
-        latency.debt_calls = latency.debt_calls.saturating_sub(1);
-        latency.debt_bytes = latency.debt_bytes.saturating_sub(sample.bytes);
+        let is_useful = sample.has_overtaken && sample.short_delay_nanos.is_none();
+        let weight = if is_useful { DEBT_FACTOR } else { 1 };
+        latency.debt_calls = latency.debt_calls.saturating_sub(weight);
+        latency.debt_bytes = latency.debt_bytes.saturating_sub(weight * sample.bytes);
         if latency.debt_calls == 0 && latency.debt_bytes == 0 {
-            latency.floor_nanos -= latency.floor_nanos / 4;
+            latency.floor_nanos /= 2;
         }
     }
 
-    /// The delay of a class without samples.
+    /// The delay of a class without samples. Large requests are rare, so they begin with what small ones have shown.
     fn first_nanos(&self, class: LatencyClass) -> u64 {
         let size_max = if class.size_power == 0 { 0 } else { 4096 << (2 * class.size_power) };
-        let usual = self.server_nanos + 2 * self.handshake_nanos.unwrap_or(0);
-        usual.max(FIRST_DELAY_NANOS_MIN) + size_max * TRANSFER_NANOS_PER_BYTE
+        let suggested = self.server_nanos + 2 * self.handshake_nanos.unwrap_or(0);
+        let smallest = self.by_class.get(&LatencyClass { size_power: 0, ..class });
+        let usual = smallest.map_or(suggested.max(FIRST_DELAY_NANOS_MIN), Latency::delay_nanos);
+        usual + size_max * TRANSFER_NANOS_PER_BYTE
     }
 }
 

@@ -12,6 +12,17 @@ use annulus_wire::operation::{Delete, Operation, Put, WriteOptions};
 use annulus_wire::request::Outgoing;
 use annulus_wire::status::{Class, Status};
 
+/// What a request is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// It is an operation, a batch or a page in a namespace with this mode.
+    Keys(Mode),
+    /// Any other request that changes nothing.
+    Query,
+    /// An admin command that must not run twice.
+    Command,
+}
+
 /// What makes a second attempt harmless.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protection {
@@ -47,6 +58,7 @@ pub(super) struct Entry {
     pub(super) protection: Protection,
     pub(super) key: Token,
     pub(super) id: Option<OnceId>,
+    has_effect: bool,
     is_if_absent: bool,
     /// Earlier attempts had an idempotency key that can no longer be applied.
     pub(super) first_attempt: usize,
@@ -81,6 +93,7 @@ impl Entry {
             protection: Protection::ReadOnly,
             key: Token::MIN,
             id: None,
+            has_effect: false,
             is_if_absent: false,
             first_attempt: 0,
             unknown: None,
@@ -102,11 +115,22 @@ impl Entry {
             (Some(_), _) => Protection::Nothing,
         };
         let (key, is_if_absent) = (operation.key_token(), condition == Some(Condition::IfAbsent));
-        Entry { protection, key, is_if_absent, ..Entry::read(operation.opcode()) }
+        let has_effect = condition.is_some();
+        Entry { protection, key, has_effect, is_if_absent, ..Entry::read(operation.opcode()) }
     }
 
     pub(super) fn is_write(&self) -> bool {
         matches!(self.opcode, Opcode::Put | Opcode::Delete)
+    }
+
+    /// Whether it is a write, or a command that changes something.
+    pub(super) fn has_effect(&self) -> bool {
+        self.has_effect
+    }
+
+    /// Whether its key exists now, but may be deleted before another attempt arrives.
+    pub(super) fn has_unstored_refusal(&self) -> bool {
+        self.is_if_absent && self.provisional.is_some()
     }
 
     pub(super) fn is_repeatable(&self) -> bool {
@@ -122,7 +146,7 @@ impl Entry {
 
     /// Whether it has no final answer, although an attempt that has ended may have been applied.
     pub(super) fn is_uncertain(&self) -> bool {
-        self.is_write() && self.unknown.is_some() && !self.is_answered()
+        self.has_effect && self.unknown.is_some() && !self.is_answered()
     }
 
     /// `is_repeated`: the attempt had the flag `REPEATED`.
@@ -179,8 +203,8 @@ impl Entry {
     /// Forgets the attempts so far, of which none was or will be applied.
     pub(super) fn restart(&mut self, first_attempt: usize, id: Option<OnceId>) {
         let protection = id.map_or(Protection::Nothing, |_| Protection::IdempotencyKey);
-        let Entry { key, is_if_absent, opcode, .. } = *self;
-        *self = Entry { protection, key, id, is_if_absent, first_attempt, ..Entry::read(opcode) };
+        (self.protection, self.id, self.first_attempt) = (protection, id, first_attempt);
+        (self.unknown, self.provisional, self.result, self.is_open) = (None, None, None, true);
     }
 
     /// Ends the entry without waiting for the call's last unanswered attempt.
@@ -191,12 +215,17 @@ impl Entry {
 }
 
 impl Entries {
-    pub(super) fn of(request: &Outgoing<'_>, mode: Mode) -> Entries {
-        let operations = match request {
-            Outgoing::Batch(operations) => operations,
-            Outgoing::Operation(operation) => return Entries::Single([Entry::of(operation, mode)]),
-            Outgoing::Scan(_) => return Entries::Single([Entry::read(Opcode::Scan)]),
-            _ => unreachable!("only operations, batches and pages are hedged"),
+    pub(super) fn of(request: &Outgoing<'_>, subject: Subject) -> Entries {
+        let (operations, mode) = match (request, subject) {
+            (Outgoing::Batch(operations), Subject::Keys(mode)) => (operations, mode),
+            (Outgoing::Operation(operation), Subject::Keys(mode)) => {
+                return Entries::Single([Entry::of(operation, mode)]);
+            }
+            (_, Subject::Command) => {
+                let (protection, read) = (Protection::Nothing, Entry::read(request.opcode()));
+                return Entries::Single([Entry { protection, has_effect: true, ..read }]);
+            }
+            _ => return Entries::Single([Entry::read(request.opcode())]),
         };
         let mut entries: Vec<Entry> = operations.iter().map(|it| Entry::of(it, mode)).collect();
         if entries.iter().any(Entry::is_write) {

@@ -76,7 +76,7 @@ impl Driver {
     }
 
     fn begin<'a>(&mut self, mode: Mode, request: Outgoing<'a>) -> Running<'a> {
-        let call = Call::new(&request, mode, self.now.after_nanos(1_000 * MS));
+        let call = Call::new(&request, Subject::Keys(mode), self.now.after_nanos(1_000 * MS));
         let mut running = Running { call, request, nodes: Vec::new(), sent: Vec::new() };
         self.start(&mut running);
         running
@@ -97,7 +97,13 @@ impl Driver {
 
     fn send(&mut self, running: &mut Running<'_>, index: usize) {
         let (node, has_feature) = (REPLICAS[index].node, self.has_feature[index]);
-        let to = Destination { node, has_feature, replicas: &REPLICAS, is_first_impaired: false };
+        let to = Destination {
+            node,
+            has_feature,
+            has_idempotency_keys: true,
+            replicas: &REPLICAS,
+            is_first_impaired: false,
+        };
         let plan = running.call.plan(&mut self.hedger, to, self.now).unwrap();
         let options = |it: &Operation<'_>| {
             let WriteOptions { condition, once, flags, .. } = *entry::write_options(it).unwrap();
@@ -198,7 +204,7 @@ fn delay_follows_its_class_and_survives_a_pause() {
         running.call.delay_nanos().unwrap()
     };
     assert_eq!(delay_before(Mode::Lww, 3 * MS), 20 * MS);
-    assert_eq!(delay_before(Mode::Lww, 3 * MS), 15 * MS);
+    assert_eq!(delay_before(Mode::Lww, 3 * MS), 10 * MS);
     (0..32).for_each(|_| _ = delay_before(Mode::Lww, 3 * MS));
     assert_eq!(delay_before(Mode::Lww, 900 * MS), 6 * MS);
     assert!((7 * MS..8 * MS).contains(&delay_before(Mode::Lww, MS)));
@@ -229,7 +235,7 @@ fn budget_limits_hedges_unless_only_one_node_is_silent() {
         driver.links[..silent].iter().for_each(|it| it.silent_since.set(Some(Instant(0))));
         calls.iter_mut().map(|it| driver.wake(it)).filter(|it| *it != Step::Wait).count()
     };
-    assert_eq!([1, 3].map(|silent| hedges(&mut Driver::new(), silent)), [30, 0]);
+    assert_eq!([1, 3].map(|silent| hedges(&mut Driver::new(), silent)), [30, 1]);
     assert_eq!([1, 3].map(|silent| hedges(&mut Driver::with_full_budget(), silent)), [30, 10]);
     let mut driver = Driver::with_full_budget();
     assert_eq!(hedges(&mut driver, 0), 10);
@@ -407,4 +413,22 @@ fn cancelled_writes_keep_the_floor_near_the_clock() {
         running.call.finish(&mut driver.hedger, driver.now);
         assert!(running.sent[0][0].bounds().unwrap().cap.0 <= (1_101 + ms) * TICKS_PER_MS);
     }
+}
+
+#[test]
+fn clock_skew_is_reported_also_for_entries_that_cannot_move() {
+    let (mut driver, same_key) = (Driver::new(), [put(b"k", WriteOptions::default()); 2]);
+    let mut running = driver.begin(Mode::Siblings, Outgoing::Batch(&same_key));
+    let reply = batch(&[failed(Status::CLOCK_SKEW, 0), failed(Status::CLOCK_SKEW, 0)]);
+    assert!(running.call.receive(&mut driver.hedger, 0, reply, driver.now));
+    assert!(running.call.is_finished());
+}
+
+#[test]
+fn false_if_absent_after_an_unknown_outcome_ends_the_call_without_the_feature() {
+    let mut driver = Driver { has_feature: [false; 3], ..Driver::new() };
+    let running = &mut driver.put(Mode::Linearizable, Condition::IfAbsent);
+    assert_eq!(driver.reply(running, 0, failed(Status::MAY_BE_APPLIED, 0)), Step::Retry);
+    assert_eq!(driver.reply(running, 1, written(Status::CONDITION_FALSE, 7)), Step::Done);
+    assert_eq!(running.call.take_answer().status, Status::MAY_BE_APPLIED);
 }

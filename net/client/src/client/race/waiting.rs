@@ -7,7 +7,7 @@ use std::time::Duration;
 use annulus_model::{Instant, OriginId};
 use annulus_wire::status::Status;
 
-use super::{Attempts, InFlightAttempt, RequestSpec};
+use super::{Flight, Race, RequestSpec};
 use crate::client::Client;
 use crate::client::choice::Need;
 use crate::client::link::Answer;
@@ -26,9 +26,10 @@ impl Client {
         failed: &mut Option<OriginId>,
     ) -> Result<Answer> {
         let clock = &self.pool.timer.clock;
-        let mut tries = Attempts { tried: Vec::from_iter(*failed), ..Attempts::default() };
-        self.start(spec, &mut tries).await?;
-        let mut flight = tries.flights.pop().expect("the attempt was sent");
+        let (mut race, pool) = (Race::new(self, spec), &self.pool);
+        race.start(failed.and_then(|it| pool.choose(spec.token, spec.kind, &[it], Need::Best)))
+            .await?;
+        let mut flight = race.flights.pop().expect("the attempt was sent");
         *failed = Some(flight.node);
         let outcome = loop {
             let check = Instant((clock.now().0 + 1).next_multiple_of(CHECK_NANOS));
@@ -41,12 +42,13 @@ impl Client {
             }
         };
         // The wait is no latency.
-        tries.began = clock.now();
-        self.finish_attempt(spec, &mut tries, &flight, outcome).inspect(|_| *failed = None)
+        race.began = clock.now();
+        race.receive(&flight, outcome);
+        race.conclude(Ok(())).inspect(|_| *failed = None)
     }
 
     /// Probes a silent connection. Returns whether its node is down, and another one is healthy.
-    fn should_move(&self, spec: &RequestSpec<'_>, flight: &InFlightAttempt) -> bool {
+    fn should_move(&self, spec: &RequestSpec<'_>, flight: &Flight) -> bool {
         let (pool, now) = (&self.pool, self.pool.timer.clock.now());
         if Duration::from_nanos(now.nanos_since(flight.link.received_at())) < SILENCE {
             return false;

@@ -6,12 +6,11 @@ use annulus_model::{Instant, OriginId, Timestamp};
 use annulus_wire::deadline::ARRIVED_LATE;
 use annulus_wire::fields::OperationFlags;
 use annulus_wire::frame::FRAME_BODY_MAX;
-use annulus_wire::hello::Mode;
 use annulus_wire::response::{BatchResults, Failure, decode_batch, decode_failure, decode_write};
 use annulus_wire::status::{Class, Status};
 
 use super::{Attempt, Call, Urgency};
-use crate::hedging::delay::Sample;
+use crate::hedging::delay::{Sample, Work};
 use crate::hedging::entry::{Body, Entries, Entry, EntryResult, Protection};
 use crate::hedging::{Answer, Connection, Hedger, MS};
 
@@ -27,16 +26,27 @@ struct Findings {
     has_passed_cap: bool,
     has_arrived_late: bool,
     has_restarted: bool,
+    has_skew: bool,
     urgency: Option<Urgency>,
 }
 
 impl<C: Connection> Call<C> {
-    /// Records the end of an attempt, and finishes the call if no entry stays open.
-    pub fn receive(&mut self, hedger: &mut Hedger<C>, attempt: usize, reply: Answer, now: Instant) {
+    /// Records the end of an attempt, and finishes the call if no entry stays open. Returns whether the node has reported
+    /// `CLOCK_SKEW` for any entry. The driver should then avoid that node.
+    pub fn receive(
+        &mut self,
+        hedger: &mut Hedger<C>,
+        attempt: usize,
+        reply: Answer,
+        now: Instant,
+    ) -> bool {
         assert!(!self.is_finished && self.attempts[attempt].reply.is_none());
+        let (plan, sent_at) = (self.attempts[attempt].plan, self.attempts[attempt].sent.at);
         if self.watches_latency {
-            let ended = &self.attempts[attempt];
-            hedger.slow.note_reply(ended.plan.replica, ended.sent.at, self.delay_nanos, now);
+            hedger.slow.note_reply(plan.replica, sent_at, self.delay_nanos, now);
+        }
+        if reply.status.class() != Class::Answered {
+            self.window.note_attempt(sent_at, now);
         }
         let (mut findings, indexes) = (Findings::default(), self.attempts[attempt].indexes.take());
         let count = indexes.as_ref().map_or(self.entries.len(), Vec::len);
@@ -59,16 +69,21 @@ impl<C: Connection> Call<C> {
         let awaited = self.awaited();
         for entry in self.entries.open_mut() {
             entry.evaluate(awaited);
+            // This node cannot store a refusal, so no further attempt would settle the others.
+            if !plan.has_feature && entry.is_open && entry.has_unstored_refusal() {
+                entry.abandon(awaited);
+            }
             if let Some(id) = entry.id.filter(|_| entry.may_drop_id()) {
                 hedger.ids.release(entry.key, id);
                 entry.restart(self.attempts.len(), None);
                 findings.has_restarted = true;
             }
         }
-        self.apply_findings(hedger, attempt, findings, now);
+        self.apply_findings(hedger, attempt, &findings, now);
         if self.entries.open().next().is_none() {
             self.finish(hedger, now);
         }
+        findings.has_skew
     }
 
     /// Ends the call, also if attempts are unanswered. Does nothing the second time.
@@ -81,10 +96,11 @@ impl<C: Connection> Call<C> {
         for entry in self.entries.iter() {
             entry.id.into_iter().for_each(|id| hedger.ids.release(entry.key, id));
         }
+        self.shared_id.into_iter().for_each(|id| hedger.ids.release_shared(id));
         if let Some(cap) = self.highest_cap().filter(|_| self.is_uncertain()) {
             hedger.timestamps.raise_floor(cap, now);
         }
-        let Some(winner) = self.winner() else { return };
+        let Some(winner) = self.winner().filter(|_| self.class.work != Work::Other) else { return };
         hedger.earn();
         hedger.delays.record(self.class, self.sample(winner, now));
         if self.watches_latency {
@@ -169,7 +185,7 @@ impl<C: Connection> Call<C> {
         let (entry, attempt) = (&mut self.entries[index], &mut self.attempts[result.attempt]);
         if result.status.class() == Class::Answered {
             match entry.is_write().then(|| decode_write(body)) {
-                Some(Ok(info)) if self.mode == Mode::Lww && result.status == Status::OK => {
+                Some(Ok(info)) if self.is_lww && result.status == Status::OK => {
                     hedger.timestamps.raise_floor(info.version.timestamp, now);
                     findings.timestamp = findings.timestamp.max(Some(info.version.timestamp));
                 }
@@ -180,7 +196,7 @@ impl<C: Connection> Call<C> {
             decode_failure(result.status, body)
         {
             match (status, entry.id) {
-                (Status::OLD_ID, Some(id)) if detail != 0 => {
+                (Status::OLD_ID, Some(id)) if detail != 0 && attempt.plan.has_feature => {
                     hedger.ids.release(entry.key, id);
                     let id =
                         hedger.ids.take_above(entry.key, detail, hedger.timestamps.wall_us(now));
@@ -192,9 +208,13 @@ impl<C: Connection> Call<C> {
                     findings.timestamp = findings.timestamp.max(Some(Timestamp(detail)));
                 }
                 (Status::EXPIRED, _) if detail == ARRIVED_LATE => findings.has_arrived_late = true,
+                (Status::BUSY, _) if attempt.plan.is_marked => {
+                    self.hedges_resume_at = Some(now.after_nanos(u64::from(retry_after_ms) * MS));
+                }
                 (Status::RATE_LIMITED, _) => attempt.counts_as_tried = false,
                 (Status::UNAVAILABLE | Status::SHUTTING_DOWN | Status::CLOCK_SKEW, _) => {
                     self.unavailable = Some(attempt.plan.replica.node);
+                    findings.has_skew |= status == Status::CLOCK_SKEW;
                     findings.urgency = Some(Urgency::Elsewhere);
                 }
                 _ if status.class() == Class::Refused => attempt.retry_at = self.deadline,
@@ -221,7 +241,7 @@ impl<C: Connection> Call<C> {
         &mut self,
         hedger: &mut Hedger<C>,
         number: usize,
-        findings: Findings,
+        findings: &Findings,
         now: Instant,
     ) {
         let is_superseded = self.awaited() > Some(number);
@@ -266,7 +286,12 @@ impl<C: Connection> Call<C> {
             && (reply_size > FRAME_BODY_MAX
                 || self.attempts.iter().any(|it| !it.plan.is_hedge && is_answered(it)));
         let bytes = (self.size + reply_size) as u64;
-        Sample { nanos, bytes, short_delay_nanos: was_needless.then_some(self.delay_nanos) }
+        Sample {
+            nanos,
+            bytes,
+            short_delay_nanos: was_needless.then_some(self.delay_nanos),
+            has_overtaken: self.attempts[..winner].iter().any(|it| it.reply.is_none()),
+        }
     }
 
     /// The last attempt that has answered an entry.
@@ -294,6 +319,10 @@ impl<C: Connection> Call<C> {
         if !entry.is_uncertain() {
             return Answer::failure(status, message);
         }
+        if entry.has_unstored_refusal() {
+            let message = "the key exists now, but an earlier attempt may still be applied";
+            return Answer::failure(Status::MAY_BE_APPLIED, message);
+        }
         if entry.result.is_none() || status.class() == Class::MayBeApplied {
             return Answer::failure(Status::MAY_BE_APPLIED, message);
         }
@@ -307,7 +336,8 @@ impl<C: Connection> Call<C> {
 /// The entry's result, if it holds for all attempts.
 fn reported_result(entry: &Entry) -> Option<&EntryResult> {
     let result = entry.result.as_ref().filter(|it| it.body != Body::Invalid)?;
-    (!entry.is_uncertain() || result.status.class() == Class::MayBeApplied).then_some(result)
+    let is_unknown = result.status.class() == Class::MayBeApplied && !entry.has_unstored_refusal();
+    (!entry.is_uncertain() || is_unknown).then_some(result)
 }
 
 fn invalid(attempt: usize) -> EntryResult {

@@ -4,17 +4,23 @@
 //! leaves a stalled shard for one that is neither slow nor silent.
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
 use annulus_model::{Instant, OriginId};
+use annulus_wire::frame::Opcode;
+use annulus_wire::status::Status;
 
 use super::{Attempt, Call, Urgency};
 use crate::hedging::delay::Work;
-use crate::hedging::entry::Body;
+use crate::hedging::entry::{Body, Entries};
+use crate::hedging::retry::{Cost, NoRetry, Pause, Retry};
 use crate::hedging::slow::Speed;
 use crate::hedging::{BUDGET_RESERVE, Connection, Hedger, Route};
 
 /// Most corrected attempts of a call that need no pause.
 const CORRECTIONS_MAX: usize = 16;
+/// The retries of a call that has only few.
+const FEW_RETRIES: u32 = 2;
 /// An attempt makes its shard slow after this many delays even if the shard answers others, as with a stalled disk.
 const STUCK_DELAYS: u64 = 4;
 
@@ -27,7 +33,7 @@ pub enum Step {
     Start,
     /// Waits for a reply or for [`Call::wake_at`].
     Wait,
-    /// Starts again after a pause if its retry budget allows that; see [`Call::failure`].
+    /// Starts again at [`Call::retry_at`]. [`Call::failure`] is the reason.
     Retry,
     /// Takes [`Call::take_answer`].
     Done,
@@ -45,9 +51,9 @@ impl<C: Connection> Call<C> {
         self.attempts.iter().filter(|it| it.counts_as_tried).map(|it| it.plan.replica.node)
     }
 
-    /// Whether a node has reported that it cannot serve the request.
-    pub(crate) fn has_unavailable_node(&self) -> bool {
-        self.unavailable.is_some()
+    /// The last node that has reported that it cannot serve the request.
+    pub(crate) fn unavailable_node(&self) -> Option<OriginId> {
+        self.unavailable
     }
 
     /// The index of the best route while no attempt is awaited.
@@ -66,7 +72,7 @@ impl<C: Connection> Call<C> {
     ) -> Option<usize> {
         hedger.has_slow_shards(now);
         self.best(hedger, routes, |it| {
-            !self.is_pinned
+            self.follows_speed(routes)
                 && it.has_room
                 && it.replica.node != full
                 && self.is_responsive(hedger, it, now)
@@ -92,7 +98,9 @@ impl<C: Connection> Call<C> {
         self.wake_at = self.delay_nanos().map(|delay| now.after_nanos(delay));
         self.strand_late_attempts(hedger, now);
         let is_fit = |it: &Route| {
-            (it.has_feature || matches!(self.class.work, Work::Read | Work::Page))
+            (it.has_feature
+                || matches!(&self.entries, Entries::Single([it]) if it.opcode == Opcode::Get))
+                && self.hedges_resume_at.is_none_or(|at| at <= now)
                 && self.is_vacant(it)
                 && self.attempts_at(it).all(|it| it.retry_at <= now)
         };
@@ -103,7 +111,38 @@ impl<C: Connection> Call<C> {
         let is_free = hedger.slow.is_stalled_for(plan.replica, self.delay_nanos, now)
             && self.is_responsive(hedger, &routes[index], now);
         let reserve = if self.is_stuck(sent.at, now) { 0 } else { BUDGET_RESERVE };
-        if is_free || hedger.pay(reserve) { Step::Send(index) } else { Step::Wait }
+        if is_free || hedger.pay(&routes[index], reserve) { Step::Send(index) } else { Step::Wait }
+    }
+
+    /// Pays for the attempt after a [`Step::Retry`], or after one that could not be sent. Returns when it may begin.
+    ///
+    /// # Errors
+    /// [`NoRetry`]: the driver must finish the call.
+    pub fn retry_at(&mut self, retry: &mut Retry, now: Instant) -> Result<Instant, NoRetry> {
+        let (status, retry_after_ms) = self.refusal.take().unwrap_or((Status::UNAVAILABLE, 0));
+        let is_limited = status == Status::RATE_LIMITED;
+        if self.has_few_retries && !is_limited && self.retries >= FEW_RETRIES {
+            return Err(NoRetry::Exhausted);
+        }
+        // A feed repeats its requests for long by itself, and must not empty the budget of other calls.
+        let is_free = is_limited || self.entries[0].opcode == Opcode::Changes;
+        let pause = Pause {
+            round: self.retries,
+            at_least: Duration::from_millis(retry_after_ms.into()),
+            cost: if is_free { Cost::Free } else { Cost::Budget },
+        };
+        self.retries += 1;
+        self.window.next(retry, pause, now, self.deadline)
+    }
+
+    /// Lets the call retry only twice, unless a rate limit has refused it.
+    pub(crate) fn limit_retries(&mut self) {
+        self.has_few_retries = true;
+    }
+
+    /// Whether slowness may move the request. A write that changes its route needs the floor, and reads follow the writes.
+    fn follows_speed(&self, routes: &[Route]) -> bool {
+        !self.is_pinned && self.class.work != Work::Other && routes.iter().all(|it| it.has_feature)
     }
 
     fn urgent_step(&mut self, hedger: &Hedger<C>, routes: &[Route]) -> Option<Step> {
@@ -138,6 +177,8 @@ impl<C: Connection> Call<C> {
                 entry.is_uncertain() || entry.result.as_ref().is_none_or(|it| it.body == Body::All);
         }
         if self.entries.open().next().is_some() {
+            let failure = self.failure();
+            self.refusal = Some((failure.status, failure.retry_after_ms));
             return Step::Retry;
         }
         self.finish(hedger, now);
@@ -160,10 +201,11 @@ impl<C: Connection> Call<C> {
         routes: &[Route],
         is_fit: impl Fn(&Route) -> bool,
     ) -> Option<usize> {
-        let needs_feature = self.highest_cap().is_some();
+        let (needs_feature, follows_speed) =
+            (self.highest_cap().is_some(), self.follows_speed(routes));
         let rank = |route: &Route| {
             let speed =
-                if self.is_pinned { Speed::Normal } else { hedger.slow.speed(route.replica) };
+                if follows_speed { hedger.slow.speed(route.replica) } else { Speed::Normal };
             let is_slow = speed != Speed::Normal;
             (
                 self.unavailable == Some(route.replica.node),

@@ -74,7 +74,7 @@ fn namespaces_levels_and_sizes_have_their_own_delays() {
     }
     let write =
         |key, nanos| Kind { operation: put(key, WriteOptions::default()), nanos, reply_size: 0 };
-    assert_eq!(Driver::new().hedges_of_rare(write(b"k", MS / 4), write(&[7; 60_000], 25 * MS)), 0);
+    assert_eq!(Driver::new().hedges_of_rare(write(b"k", MS / 4), write(&[7; 60_000], 12 * MS)), 0);
 }
 
 #[test]
@@ -94,4 +94,44 @@ fn long_tail_raises_the_delay_until_it_is_gone() {
     (0..300).for_each(|_| _ = driver.run(fast));
     let next = driver.begin(Mode::Linearizable, Outgoing::Operation(fast.operation));
     assert_eq!(next.call.delay_nanos(), Some(2 * MS));
+}
+
+#[test]
+fn refused_hedge_postpones_the_next_one_which_is_not_marked() {
+    let (mut driver, get) = (Driver::with_full_budget(), read(0, Level::Default, 0, 0).operation);
+    let running = &mut driver.begin(Mode::Lww, Outgoing::Operation(get));
+    let next_flags = |driver: &mut Driver, running: &mut Running<'_>| {
+        let (node, replicas) = (REPLICAS[2].node, &REPLICAS);
+        let to = Destination {
+            node,
+            has_feature: true,
+            has_idempotency_keys: true,
+            replicas,
+            is_first_impaired: false,
+        };
+        running.call.plan(&mut driver.hedger, to, driver.now).unwrap().frame_flags()
+    };
+    assert_eq!(driver.wake(running), Step::Send(1));
+    assert_ne!(next_flags(&mut driver, running), 0);
+    let mut body = Vec::new();
+    encode_failure(&mut body, &Failure::new(Status::BUSY, "large").retry_after(150));
+    assert_eq!(driver.reply(running, 1, Answer { status: Status::BUSY, body }), Step::Wait);
+    while driver.wake(running) == Step::Wait {}
+    assert!((170 * MS..220 * MS).contains(&driver.now.0), "{:?}", driver.now);
+    assert_eq!(next_flags(&mut driver, running), 0);
+}
+
+#[test]
+fn useful_hedge_makes_up_for_a_needless_one() {
+    let (fast, slow) = (read(0, Level::Default, MS / 4, 0), read(0, Level::Default, 3 * MS, 0));
+    let mut driver = Driver::new();
+    (0..40).for_each(|_| _ = driver.run(fast));
+    assert_eq!(driver.run(slow), 1);
+    driver.now = driver.now.after_nanos(1_000 * MS);
+    let running = &mut driver.begin(Mode::Linearizable, Outgoing::Operation(fast.operation));
+    assert_eq!(running.call.delay_nanos().map(|it| it / MS), Some(4));
+    assert_eq!(driver.wake(running), Step::Send(1));
+    assert_eq!(driver.reply(running, 1, ok()), Step::Done);
+    let next = driver.begin(Mode::Linearizable, Outgoing::Operation(fast.operation));
+    assert_eq!(next.call.delay_nanos().map(|it| it / MS), Some(2));
 }

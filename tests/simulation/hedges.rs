@@ -338,11 +338,21 @@ fn reads_and_hedges_do_not_overrule_the_writer_of_a_busy_key() {
 #[test]
 fn hedge_passes_a_paused_proposer_from_either_data_centre() {
     let mut clients = NewClients::start(1, DISTANT);
-    clients.run_impatient();
     for node in [0, 1, 0, 1] {
         let cost = clients.write_past_paused_proposer(node);
         println!("{cost:?}");
         assert!(cost.failures == 0 && cost.latency_ms_max < 8 * DISTANT.round_trip_ms);
+    }
+}
+
+#[test]
+fn hedge_passes_a_proposer_with_a_stalled_disk_from_either_data_centre() {
+    let mut clients = NewClients::start(1, DISTANT);
+    clients.run_impatient();
+    for node in [0, 1, 0, 1] {
+        let cost = clients.write_past_stalled_proposer(node);
+        println!("{cost:?}");
+        assert_eq!(cost.failures, 0);
     }
 }
 

@@ -232,7 +232,7 @@ impl Forwards {
             return Err(origin);
         }
         let sibling = (opcode == Opcode::Put).then(|| sibling_key(cx, &request.body)).flatten();
-        let watch = self.lateness.watch(cx, route, &request);
+        let watch = self.lateness.watch(cx, route, &request, deadline);
         let timing = (is_write(opcode) && cx.schema.has(Feature::TimedForwards)).then(|| {
             let clock = self.clocks.get(&route.node).copied().unwrap_or_default();
             let is_recent = |at| now.nanos_since(at) < CLOCK_REPORT_NANOS;
@@ -338,7 +338,9 @@ impl Forwards {
         {
             return cx.note_write(Timestamp(u64::from_le_bytes(bytes)));
         }
-        let Some(Forwarded { origin, deadline, mut to }) = self.requests.remove(id) else { return };
+        let Some(Forwarded { origin, deadline, mut to }) = self.requests.remove(id) else {
+            return cx.network.peers.note_pong(cx.now, id);
+        };
         let origin = self.lateness.end(cx, origin, deadline, &mut to, Status(status));
         if matches!(to.opcode, Opcode::Put | Opcode::Delete)
             && Status(status) == Status::OK
@@ -375,7 +377,6 @@ impl Forwards {
             return;
         };
         self.clocks.entry(to.route.node).or_default().observe(to.sent, report.clock, cx.now);
-        self.lateness.note_round_trip(to.route.node, cx.now.nanos_since(to.sent));
         let refused = report.is_late.then(|| self.requests.remove(id)).flatten();
         let Some(Forwarded { mut origin, deadline, mut to }) = refused else { return };
         if let Some(request) = to.untimed.take()
@@ -533,8 +534,13 @@ impl Forwards {
     ) -> bool {
         let now = cx.now;
         self.next_sweep = now.after_nanos(SWEEP_NANOS);
+        let unmeasured =
+            if cx.may_hedge() { cx.network.peers.take_unmeasured(now) } else { Vec::new() };
         let late = self.requests.remove_late(now);
-        let any = !late.is_empty();
+        let any = !late.is_empty() || !unmeasured.is_empty();
+        for node in unmeasured {
+            ping(cx, Route { node, partition: cx.map.first_partition() });
+        }
         for Forwarded { origin, deadline, mut to } in late {
             let origin = self.lateness.end(cx, origin, deadline, &mut to, Status::EXPIRED);
             let status = match to.read {
@@ -557,6 +563,7 @@ pub(crate) fn ping<D: Disk, R: Runtime>(cx: &mut Context<D, R>, route: Route) {
         PeerMessage::Forward { id, deadline_us: 0, opcode, hops: FORWARD_HOPS_MAX, body: &[] };
     if let Some(to) = cx.network.peer_shard(route.node, route.partition) {
         cx.network.post(to, Lane::Foreground, &message);
+        cx.network.peers.note_ping(cx.now, route.node, id);
     }
 }
 

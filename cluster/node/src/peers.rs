@@ -4,10 +4,9 @@
 //! Invariant: the table affects only cost and availability. Fencing, purge floors and forced removals have their own
 //! evidence, so an outdated row costs at most a forward or a refusal.
 
-pub(crate) mod hedge_delay;
+pub(crate) mod lateness;
 pub(crate) mod links;
 pub(crate) mod outbox;
-pub(crate) mod races;
 
 use annulus_cluster::coordinator::health::SILENT_NANOS;
 use annulus_cluster::coordinator::{Health, PeerStatus};
@@ -68,7 +67,10 @@ struct Peer {
     redis_refused_until: Instant,
     /// Until when it is expected to report its split. It counts as unreachable until it does.
     split_due: Option<Instant>,
-    avoided: Option<races::Avoided>,
+    /// A linearizable read that a spare has answered in its place.
+    stranded: Option<lateness::Awaited>,
+    ping: Option<lateness::Awaited>,
+    round_trip_nanos: Option<u64>,
 }
 
 /// One row for each node that is or was a member or linked, including this one.
@@ -84,8 +86,7 @@ pub(crate) struct PeerTable {
     is_splitting: bool,
     /// Whether any member is in another data centre.
     pub(crate) has_far: bool,
-    /// The average of linearizable reads.
-    read_nanos: u64,
+    delays: lateness::Delays,
     /// For how long this shard has waited for replies without a message from any node.
     pub(crate) silence_nanos: u64,
 }
@@ -112,11 +113,12 @@ impl PeerTable {
             self.health.set_far(node, !topology.is_near(node));
         }
         self.has_far = topology.nodes().iter().any(|it| self.health.is_far(it.id));
+        self.measure_again();
     }
 
     pub(crate) fn note(&mut self, now: Instant, node: NodeId, event: PeerEvent) {
         let peer = self.row_mut(node);
-        peer.unanswered_since = None;
+        (peer.unanswered_since, peer.stranded) = (None, None);
         match event {
             PeerEvent::LinkUp(count) => {
                 (peer.is_linked, peer.shard_count) = (true, Some(count));
@@ -136,6 +138,9 @@ impl PeerTable {
             PeerEvent::SplitReported => peer.split_due = None,
         }
         self.is_splitting = self.rows.iter().any(|(_, peer)| peer.split_due.is_some());
+        if matches!(event, PeerEvent::LinkUp(_)) && self.health.is_far(node) {
+            self.measure_again();
+        }
         self.update_reach(node);
     }
 

@@ -48,14 +48,10 @@ pub(crate) const FUTURE_NANOS_MAX: u64 = 50_000_000;
 /// A large write may just be slow to transmit. This allows for 2 MB/s.
 pub(crate) const TRANSMIT_NANOS_PER_BYTE: u64 = 500;
 /// No hedge is sent sooner than the minimum. The maximum applies to linearizable reads, and before the first reply.
-pub(crate) const HEDGE_NANOS_MIN: u64 = 2_000_000;
+pub(crate) const HEDGE_NANOS_MIN: u64 = annulus_engine::model::internal::HedgeDelay::NANOS_MIN;
 pub(crate) const HEDGE_NANOS_MAX: u64 = 20_000_000;
-/// The delay before the first reply, for requests that may cross between data centres. As in RFC 6298.
-pub(crate) const DISTANT_HEDGE_NANOS: u64 = 1_000_000_000;
 /// The longest round trip to another data centre, which is also assumed until it is measured.
-pub(crate) const ROUND_TRIP_NANOS_MAX: u64 = DISTANT_HEDGE_NANOS / 3;
-/// Least time between two probes of a replica. It exceeds the hedge delay.
-pub(crate) const PROBE_NANOS: u64 = HEDGE_NANOS_MAX * 5 / 4;
+pub(crate) const ROUND_TRIP_NANOS_MAX: u64 = 300_000_000;
 /// Pause before a proposal is sent again to a replica that was busy.
 pub(crate) const RESEND_NANOS: u64 = 25_000_000;
 /// For how long after its start an operation is resumed while its partition moves or a replica is busy.

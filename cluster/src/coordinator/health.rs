@@ -58,6 +58,9 @@ pub(super) const LATE_NANOS_MIN: u64 = 2_000_000;
 /// A node stays late for this many times as long as it has kept a request waiting, up to a limit in nanoseconds.
 const LATE_FACTOR: u64 = 8;
 const LATE_NANOS_MAX: u64 = 2_000_000_000;
+/// Requests that pay for one hedge, and the most hedges that can be saved.
+const REQUESTS_PER_HEDGE: i32 = 50;
+const HEDGES_SAVED_MAX: i32 = 20;
 /// A node with this many requests in flight is sent no more beyond its window.
 pub(super) const BACKLOG_MAX: u32 = 8192;
 /// A node whose recent writes took this long on average is slow, in nanoseconds.
@@ -249,6 +252,8 @@ pub struct Health {
     availability_changes: u64,
     /// The greatest of any peer.
     late_until: Instant,
+    /// The budget of hedges, in requests. A hedge may overdraw it, so a new shard can send one.
+    hedge_balance: i32,
 }
 
 impl Health {
@@ -420,6 +425,27 @@ impl Health {
     #[must_use]
     pub fn is_any_late(&self, now: Instant) -> bool {
         now < self.late_until
+    }
+
+    /// A request has earned its part of a hedge. The followers of a batch neither earn hedges nor pay for them.
+    #[doc(hidden)]
+    #[inline]
+    pub fn earn_hedge(&mut self) {
+        self.hedge_balance =
+            (self.hedge_balance + 1).min((HEDGES_SAVED_MAX - 1) * REQUESTS_PER_HEDGE);
+    }
+
+    /// Whether the budget allows a hedge.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn can_pay_for_hedge(&self) -> bool {
+        self.hedge_balance >= 0
+    }
+
+    /// Takes a hedge from the budget, or all that is left.
+    #[doc(hidden)]
+    pub fn pay_for_hedge(&mut self) {
+        self.hedge_balance = (self.hedge_balance - REQUESTS_PER_HEDGE).max(-REQUESTS_PER_HEDGE);
     }
 
     /// For how long a near node has replied to none of its requests, in nanoseconds.

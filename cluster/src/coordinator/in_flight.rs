@@ -22,10 +22,6 @@ use super::{
 };
 use crate::member::NodeId;
 
-/// Reads that pay for one hedge: the budget is 2 %.
-const READS_PER_HEDGE: u32 = 50;
-/// Most hedges that the budget can accumulate.
-const HEDGES_SAVED_MAX: u32 = 20;
 /// Most hedges of one read.
 const HEDGES_PER_READ: u8 = 2;
 /// Hedging pauses for this long after a node replied BUSY, in nanoseconds: more requests would add to
@@ -120,8 +116,6 @@ pub struct InFlight<P> {
     requests: usize,
     /// Requests of the operations that are not finished.
     pub unanswered: usize,
-    /// In reads: a hedge costs [`READS_PER_HEDGE`].
-    pub(super) hedge_tokens: u32,
     pub(super) hedges_paused_until: Instant,
     pub(super) counters: Counters,
 }
@@ -154,7 +148,6 @@ impl<P> InFlight<P> {
             bytes: 0,
             requests: 0,
             unanswered: 0,
-            hedge_tokens: READS_PER_HEDGE,
             hedges_paused_until: Instant(0),
             counters: Counters::default(),
         }
@@ -180,11 +173,6 @@ impl<P> InFlight<P> {
 
     pub fn next_timeout(&mut self) -> Option<Instant> {
         self.table.next_due()
-    }
-
-    /// A read begins. The followers of a batch neither earn hedges nor pay for them.
-    fn earn_hedge(&mut self) {
-        self.hedge_tokens = (self.hedge_tokens + 1).min(HEDGES_SAVED_MAX * READS_PER_HEDGE);
     }
 
     #[inline(always)]
@@ -421,7 +409,7 @@ impl<P> Step<'_, '_, P> {
             return Err((unavailable(TOO_FEW_TO_READ), payload));
         }
         self.state.counters.reads += 1;
-        self.state.earn_hedge();
+        self.health.earn_hedge();
         let due = self.hedge_due(moment.now, &read, &requests).min(deadline);
         let op =
             self.state.insert(due, Entry::new(Op::Read(read), moment.now, deadline, 0, payload));
@@ -734,7 +722,7 @@ impl<P> Step<'_, '_, P> {
                 due = moment.now.after_nanos(patience_nanos).min(deadline);
             } else if !has_replica && !read.counts_fallbacks() {
                 due = moment.now.after_nanos(health::SILENT_NANOS).min(deadline);
-            } else if !is_stranded && (is_paused || self.state.hedge_tokens < READS_PER_HEDGE) {
+            } else if !is_stranded && (is_paused || !self.health.can_pay_for_hedge()) {
                 self.state.counters.hedges_denied += u64::from(!entry.is_denied);
                 entry.is_denied = true;
                 let nanos = (u64::from(elapsed) * 1000).clamp(late_nanos, health::SILENT_NANOS);
@@ -749,10 +737,10 @@ impl<P> Step<'_, '_, P> {
                 {
                     due = self.hedge_due(moment.now, read, &requests).min(deadline);
                 }
-                let hedges = u32::try_from(requests.len()).expect("at most one");
-                self.state.hedge_tokens =
-                    self.state.hedge_tokens.saturating_sub(READS_PER_HEDGE * hedges);
-                self.state.counters.hedges += u64::from(hedges);
+                if !requests.is_empty() {
+                    self.health.pay_for_hedge();
+                    self.state.counters.hedges += 1;
+                }
                 self.send(moment.now, op, &requests, out);
             }
         }

@@ -335,7 +335,7 @@ fn late_read_is_hedged_within_the_budget_once_all_nodes_are_slow() {
 fn read_blocked_by_silent_node_is_retried_without_budget() {
     for busy in [false, true] {
         let mut t = fixture();
-        t.coordinator.in_flight.hedge_tokens = 0;
+        t.coordinator.health_mut().pay_for_hedge();
         if busy {
             t.coordinator.in_flight.hedges_paused_until = Instant(u64::MAX);
         }
@@ -366,7 +366,7 @@ fn read_blocked_by_silent_node_is_retried_without_budget() {
     }
 }
 
-/// With one replica down, a fallback replica used to outrun the only other replica that had the last write.
+/// With one replica down, a fallback replica could outrun the only other replica that has the last write.
 #[test]
 fn hedge_goes_to_a_fallback_only_after_a_long_wait() {
     let mut t = fixture();

@@ -23,6 +23,8 @@ use crate::wire::status::Status;
 /// With [`FEATURE_SHARES`], a connection may have this multiple of the limits in flight. It covers the window, the
 /// reserve of the shares, and the change feeds.
 const SHARES_FACTOR: u32 = 4;
+/// The first attempt of a large read is given the time for 20 MB/s.
+const HEDGE_BYTES_PER_MS: usize = 20_000;
 
 /// The permission and obligation to answer one request, once.
 #[derive(Debug, PartialEq, Eq)]
@@ -42,6 +44,8 @@ pub struct Ticket {
 enum Counted {
     /// The window, and the bytes in flight.
     Frame,
+    /// The same, for a GET or a batch of them with the flag `HEDGED`.
+    HedgedGet,
     /// The window, and the memory for long requests.
     Slices,
     /// None of the connection's limits.
@@ -88,6 +92,15 @@ impl Ticket {
         self.counted == Counted::Watch
     }
 
+    /// Whether a reply of this size is refused. A driver cannot know that a reply will be large, and takes its transfer for
+    /// a delay.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_costly_hedge(&self, reply_size: usize) -> bool {
+        self.counted == Counted::HedgedGet && reply_size > FRAME_BODY_MAX
+    }
+
     /// The client's id of the request.
     #[must_use]
     pub fn request_id(&self) -> u32 {
@@ -132,7 +145,7 @@ pub(super) struct ReplyState {
     has_shares: bool,
     /// The frame flags whose features the client has not negotiated.
     pub(super) refused_flags: u8,
-    /// The latest request has the flag `HEDGED`.
+    /// The request that is being handled has the flag `HEDGED`.
     is_hedged: bool,
     pub(super) hedge_delay_us: u32,
     pub(super) node_ips: Option<NodeIps>,
@@ -194,6 +207,15 @@ pub struct Replies<'a> {
     pub(super) out: &'a mut Vec<u8>,
 }
 
+#[cold]
+fn only_gets(request: &Request<'_>) -> bool {
+    match request {
+        Request::Get(_) => true,
+        Request::Batch(batch) => batch.iter().all(|it| it.opcode() == Opcode::Get),
+        _ => false,
+    }
+}
+
 impl Replies<'_> {
     /// Requests accepted and not answered.
     #[inline]
@@ -210,7 +232,7 @@ impl Replies<'_> {
         self.state.has_shares
     }
 
-    /// Whether the request that was passed to the handler last has the flag [`flag::HEDGED`].
+    /// Whether the request that the handler is receiving has the flag [`flag::HEDGED`].
     #[doc(hidden)]
     #[inline]
     #[must_use]
@@ -283,7 +305,7 @@ impl Replies<'_> {
         let size = response::read_size(info, values);
         self.note_read(size);
         if !self.has_room(&ticket, size) {
-            return self.failure(ticket, &self.no_room(size));
+            return self.refuse_size(ticket, size);
         }
         if size > FRAME_BODY_MAX {
             let body = response::read_in_pieces(info, values);
@@ -324,7 +346,7 @@ impl Replies<'_> {
         // Any other request may have had an effect.
         let is_read = matches!(ticket.opcode(), Some(Opcode::Get | Opcode::Scan | Opcode::Changes));
         if is_read && !self.has_room(&ticket, body.len()) {
-            return self.failure(ticket, &self.no_room(body.len()));
+            return self.refuse_size(ticket, body.len());
         }
         if body.len() > FRAME_BODY_MAX {
             return self.long(&ticket, status, Pieces::of(body));
@@ -335,13 +357,16 @@ impl Replies<'_> {
     /// Answers STATS or ADMIN.
     pub fn json(&mut self, ticket: Ticket, json: Vec<u8>) {
         if ticket.opcode == Opcode::Stats.request() && !self.has_room(&ticket, json.len()) {
-            return self.failure(ticket, &self.no_room(json.len()));
+            return self.refuse_size(ticket, json.len());
         }
         self.owned(ticket, json);
     }
 
     /// Answers a BATCH, all of whose operations have a result.
     pub fn batch(&mut self, ticket: Ticket, results: BatchResults) {
+        if ticket.is_costly_hedge(results.size()) {
+            return self.refuse_size(ticket, results.size());
+        }
         self.owned(ticket, results.into_body());
     }
 
@@ -349,7 +374,7 @@ impl Replies<'_> {
     pub fn page(&mut self, ticket: Ticket, page: Page, next: Option<(Token, &[u8])>) {
         let body = page.into_body(next);
         if !self.has_room(&ticket, body.len()) {
-            return self.failure(ticket, &self.no_room(body.len()));
+            return self.refuse_size(ticket, body.len());
         }
         self.owned(ticket, body);
     }
@@ -460,15 +485,20 @@ impl Replies<'_> {
         queued.saturating_add(coming) > state.long_reply_bytes_max / 4
     }
 
-    /// The error for a body of this size that cannot wait for the client.
+    /// Answers with an error instead of a body of this size.
     #[cold]
-    fn no_room(&self, size: usize) -> Failure<'static> {
+    fn refuse_size(&mut self, ticket: Ticket, size: usize) {
         let total = self.state.budget.total();
-        if size <= total {
-            return NO_REPLY_ROOM;
-        }
-        let what = "the response exceeds the memory budget for responses (`memory`)";
-        Failure::new(Status::TOO_BIG, what).detail(total as u64)
+        let failure = if size > total {
+            let what = "the response exceeds the memory budget for responses (`memory`)";
+            Failure::new(Status::TOO_BIG, what).detail(total as u64)
+        } else if ticket.is_costly_hedge(size) {
+            let what = "the reply is large, so the first attempt of this read is not late yet";
+            Failure::new(Status::BUSY, what).retry_after(size_u32(size / HEDGE_BYTES_PER_MS))
+        } else {
+            NO_REPLY_ROOM
+        };
+        self.failure(ticket, &failure);
     }
 
     /// Whether a body of this size may wait for the client to read it.
@@ -485,7 +515,7 @@ impl Replies<'_> {
             size > FRAME_BODY_MAX && (ticket.opcode == Opcode::Get.request() || ticket.is_watch());
         let fits = (queued == 0 || queued + size <= state.long_reply_bytes_max)
             && size <= state.budget.total();
-        (fits || !is_limited) && state.budget.keeps_reply(size)
+        (fits || !is_limited) && !ticket.is_costly_hedge(size) && state.budget.keeps_reply(size)
     }
 
     pub(super) fn welcome(&mut self, request_id: u32, hello: &Hello<'_>, info: &ServerInfo) {
@@ -611,7 +641,12 @@ impl Replies<'_> {
     ) where
         H: FnMut(&mut Replies<'_>, Arrival, Request<'_>),
     {
-        let counted = if header.is_slice() { Counted::Slices } else { Counted::Frame };
+        let is_hedged = header.flags & flag::HEDGED != 0;
+        let counted = match header.is_slice() {
+            true => Counted::Slices,
+            false if is_hedged && request.as_ref().is_ok_and(only_gets) => Counted::HedgedGet,
+            false => Counted::Frame,
+        };
         let ticket = Ticket {
             cost: size_u32(cost),
             counted,
@@ -640,8 +675,9 @@ impl Replies<'_> {
             }
             Ok(request) => {
                 let longs_before = timing.longs_before;
-                self.state.is_hedged = header.flags & flag::HEDGED != 0;
+                self.state.is_hedged = is_hedged;
                 handler(self, Arrival { ticket, deadline, longs_before }, request);
+                self.state.is_hedged = false;
             }
             Err(refusal) => self.failure(ticket, &refusal.into()),
         }

@@ -14,7 +14,7 @@ use super::driver::{Driver, Release};
 use super::{MS, SECOND};
 use crate::calls::{CallMix, Calls, PlannedCall, Target, Verb};
 use crate::cluster::driver_support::RecordedCall;
-use crate::cluster::{ClusterOptions, LWW, REGISTERS, SimCluster};
+use crate::cluster::{ClusterOptions, DriveEvent, LWW, REGISTERS, SimCluster};
 
 const CLIENTS: u32 = 12;
 const CALLS_PER_CLIENT: u32 = 8;
@@ -94,14 +94,27 @@ impl NewClients {
 
     /// Writes a key from the data centre of this node just after the key's proposer was paused, with such a client.
     pub fn write_past_paused_proposer(&mut self, node: u32) -> Cost {
-        let plan = self.linearizable_put();
-        let (driver, proposer) = (
-            self.connect(Release::Impatient, node),
-            self.cluster.client_map().first_replica(&plan),
-        );
-        self.cluster.pause(proposer.node.0 - 1);
+        self.write_past(node, SimCluster::pause, SimCluster::resume)
+    }
+
+    /// The same just after the proposer's disk has stalled.
+    pub fn write_past_stalled_proposer(&mut self, node: u32) -> Cost {
+        let stall =
+            |it: &mut SimCluster, node| it.strike_drive(node, 0, DriveEvent::Freeze(2 * SECOND));
+        self.write_past(node, stall, |it, node| it.heal_disk(node, 0))
+    }
+
+    fn write_past(
+        &mut self,
+        node: u32,
+        begin: fn(&mut SimCluster, u32),
+        end: fn(&mut SimCluster, u32),
+    ) -> Cost {
+        let (plan, driver) = (self.linearizable_put(), self.connect(Release::Impatient, node));
+        let proposer = self.cluster.client_map().first_replica(&plan).node.0 - 1;
+        begin(&mut self.cluster, proposer);
         self.call(&driver, &plan);
-        self.cluster.resume(proposer.node.0 - 1);
+        end(&mut self.cluster, proposer);
         self.cluster.drive(3 * SECOND);
         std::mem::take(&mut self.cost)
     }

@@ -97,7 +97,7 @@ pub(crate) struct Account {
     numbers: Cell<QuotaNumbers>,
     /// For the request rate, the byte rate, the live bytes and the tombstones.
     messages: [String; 4],
-    /// `None` if this is the account for hedges.
+    /// The account for the hedges of this one.
     hedges: Option<Rc<Account>>,
 }
 
@@ -111,15 +111,18 @@ impl Account {
     ) -> Account {
         let usage = node.usage_of(first_id);
         let share = Quota {
-            requests_per_second: quota.requests_per_second.div_ceil(HEDGE_RATE_DIVISOR),
-            bytes_per_second: quota.bytes_per_second.div_ceil(HEDGE_RATE_DIVISOR),
+            requests_per_second: quota.requests_per_second / HEDGE_RATE_DIVISOR,
+            bytes_per_second: quota.bytes_per_second / HEDGE_RATE_DIVISOR,
             stored_bytes: 0,
         };
         let hedge_usage = Arc::clone(usage.hedges.get_or_init(Arc::default));
         let hedges =
             Account::with_usage(number | HEDGE_NUMBER_BIT, first_id, name, share, hedge_usage);
         let own = Account::with_usage(number, first_id, name, quota, usage);
-        Account { hedges: Some(Rc::new(hedges)), ..own }
+        // A share of 0 would be no limit.
+        let is_tiny = |rate| (1..HEDGE_RATE_DIVISOR).contains(&rate);
+        let has_share = !is_tiny(quota.requests_per_second) && !is_tiny(quota.bytes_per_second);
+        Account { hedges: has_share.then(|| Rc::new(hedges)), ..own }
     }
 
     fn with_usage(
@@ -167,6 +170,8 @@ impl Account {
     /// The account to which a hedge is charged. It is this one if the quota may refuse the hedge.
     #[cold]
     pub(crate) fn for_hedge(self: Rc<Account>, now: Instant) -> Rc<Account> {
+        // The response may be charged here, although only the other account is checked.
+        self.checked_at.set(now);
         let is_clear = |it: &Account| it.debt(now).is_none() && !it.is_full();
         self.hedges.clone().filter(|it| is_clear(&self) && is_clear(it)).unwrap_or(self)
     }

@@ -20,7 +20,6 @@ use crate::context::Context;
 use crate::context::local::ClientWrite;
 use crate::metadata::namespaces::Mode;
 use crate::metadata::upgrade::Feature;
-use crate::timeouts::DISTANT_HEDGE_NANOS;
 
 /// How far a client may advance the shard's clock. Other nodes must still accept its timestamps.
 const FLOOR_AHEAD_US_MAX: u64 = CLOCK_OFFSET_MAX_US / 4 * 3;
@@ -42,8 +41,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     /// How long a driver should wait before it hedges a kind of request whose latency it does not know yet. A write can
     /// wait for two syncs, and cross between data centres several times.
     pub(crate) fn first_hedge_nanos(&self) -> u64 {
-        let distant_nanos = if self.network.peers.has_far { DISTANT_HEDGE_NANOS } else { 0 };
-        distant_nanos.max(2 * self.writes.delay.nanos_or(0))
+        self.network.peers.distant_nanos() + 2 * self.writes.delay.nanos_or(0)
     }
 
     /// Whether a linearizable request of this node waits for another data centre, which contains the first of these

@@ -6,11 +6,11 @@ use std::collections::VecDeque;
 
 use annulus_cluster::coordinator::OpId;
 use annulus_engine::log::Lsn;
+use annulus_engine::model::internal::HedgeDelay;
 use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef};
 use annulus_engine::shard::{Applied, Mutation};
 
 use crate::delivery::answer::Origin;
-use crate::peers::hedge_delay::HedgeDelay;
 
 /// What waits for a write.
 #[derive(Debug)]
@@ -78,6 +78,8 @@ pub(crate) struct WriteQueue {
     pub(crate) delay: HedgeDelay,
     /// Whether the log has made no progress for much longer.
     pub(crate) is_late: bool,
+    /// Whether that has lasted so long that a proposer in another data centre would be faster.
+    pub(crate) is_stuck: bool,
 }
 
 impl WriteQueue {

@@ -19,6 +19,7 @@ use crate::context::responder::Responder;
 use crate::context::writes::{Waiting, WriteOrigin};
 use crate::delivery::answer::Answer;
 use crate::event_loop::clients::Clients;
+use crate::timeouts::HEDGE_NANOS_MAX;
 
 /// Answers the writes that have become visible.
 pub(crate) fn answer_visible<D: Disk, R: Runtime>(
@@ -40,7 +41,7 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
         let (began, count) = (sample.began, sample.count);
         worked = true;
         let nanos = cx.now.nanos_since(began);
-        cx.writes.delay.add(nanos);
+        cx.writes.delay.add(nanos, cx.writes.delay.nanos_or(HEDGE_NANOS_MAX));
         let has_queued = has_backlog || not_before > began;
         match has_queued {
             true => cx.admission.record_waits(WaitStage::Log, nanos, count),

@@ -6,8 +6,6 @@
 //!
 //! Invariant: only the node that has the client hedges, and only a read or a linearizable write with an idempotency key.
 
-use std::collections::BTreeMap;
-
 use ahash::AHashSet;
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::health::SILENT_NANOS;
@@ -28,45 +26,21 @@ use crate::delivery::forwarded::Forwarded;
 use crate::delivery::mesh::EXTENSION_WRITE;
 use crate::health::abilities::TIMELY;
 use crate::metadata::namespaces::Mode;
-use crate::peers::hedge_delay::HedgeDelay;
+use crate::peers::PeerTable;
+use crate::peers::lateness::LatencyClass;
 use crate::timeouts::{
-    DISTANT_HEDGE_NANOS, HEDGE_NANOS_MAX, HEDGE_NANOS_MIN, PAGE_WAIT_NANOS, ROUND_TRIP_NANOS_MAX,
-    TRANSMIT_NANOS_PER_BYTE,
+    HEDGE_NANOS_MIN, LONG_PAUSE_NANOS_MIN, PAGE_WAIT_NANOS, TRANSMIT_NANOS_PER_BYTE,
 };
 
-/// Answered requests that pay for one hedge, and the most hedges that can be saved.
-const REQUESTS_PER_HEDGE: u32 = 50;
-const HEDGES_SAVED_MAX: u32 = 10;
 /// A larger request takes its time to transmit, and is watched only if it is distant.
 const WATCHED_BYTES_MAX: usize = 256 << 10;
 /// A request that cannot be repeated makes a node that sends other messages late after this many hedge delays.
 const UNREPEATABLE_DELAYS: u64 = 4;
-/// A distant request is hedged after this many hedge delays even if its node answers pings, as with a stalled disk.
+/// A distant request is hedged after this many hedge delays, or half of its time, even if its node answers pings.
 const DISTANT_DELAYS: u64 = 2;
 /// A busy node can take this long for a ping. A mistake costs more than the wait.
 const PING_JITTER_NANOS: u64 = SILENT_NANOS / 2;
 const NEVER: Instant = Instant(u64::MAX);
-
-/// Requests with a similar latency.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LatencyClass {
-    Get,
-    Page,
-    Write,
-    Change,
-    DistantGet,
-    DistantWrite,
-}
-
-impl LatencyClass {
-    fn is_distant(self) -> bool {
-        matches!(self, LatencyClass::DistantGet | LatencyClass::DistantWrite)
-    }
-
-    fn first_delay_nanos(self) -> u64 {
-        if self.is_distant() { DISTANT_HEDGE_NANOS } else { HEDGE_NANOS_MAX }
-    }
-}
 
 /// The part of a forwarded request that this module keeps.
 #[derive(Debug, Default)]
@@ -133,14 +107,9 @@ pub(crate) struct RaceAttempt {
     pub(crate) reply: Option<PeerReply>,
 }
 
-/// The latencies of a shard's forwarded requests, and its races.
+/// The races of a shard's forwarded requests.
 #[derive(Debug, Default)]
 pub(crate) struct Lateness {
-    delays: [HedgeDelay; 6],
-    /// Of the nodes that have reported their clocks, in nanoseconds.
-    round_trips: BTreeMap<NodeId, u64>,
-    /// The part of the budget that is used, in requests.
-    spent: u32,
     pub(crate) next_check: Instant,
     pub(crate) races: Vec<Race>,
     /// The keys of repeatable writes under way. Only speed depends on it.
@@ -160,25 +129,12 @@ pub(crate) fn is_fault(status: Status) -> bool {
     )
 }
 
+/// The time within which a running node answers a ping.
+fn ping_nanos<D: Disk, R: Runtime>(cx: &Context<D, R>, node: NodeId) -> u64 {
+    PING_JITTER_NANOS + cx.network.peers.round_trip_nanos(node) / 4 * 5
+}
+
 impl Lateness {
-    pub(crate) fn delay_nanos(&self, class: LatencyClass) -> u64 {
-        self.delays[class as usize].nanos_or(class.first_delay_nanos())
-    }
-
-    /// A sample can include a pause of either node, so it raises the estimate only by a quarter.
-    pub(super) fn note_round_trip(&mut self, node: NodeId, nanos: u64) {
-        let known = self.round_trips.entry(node).or_insert(ROUND_TRIP_NANOS_MAX);
-        *known = nanos.min(*known + *known / 4 + HEDGE_NANOS_MIN).min(ROUND_TRIP_NANOS_MAX);
-    }
-
-    /// The time within which a running node answers a ping.
-    fn ping_nanos<D: Disk, R: Runtime>(&self, cx: &Context<D, R>, node: NodeId) -> u64 {
-        if !cx.health().is_far(node) {
-            return PING_JITTER_NANOS;
-        }
-        PING_JITTER_NANOS + self.round_trips.get(&node).unwrap_or(&ROUND_TRIP_NANOS_MAX) / 4 * 5
-    }
-
     /// A request is being sent to a node.
     #[inline]
     pub(super) fn watch<D: Disk, R: Runtime>(
@@ -186,6 +142,7 @@ impl Lateness {
         cx: &mut Context<D, R>,
         Route { node, partition }: Route,
         request: &ForwardRequest,
+        deadline: Instant,
     ) -> Watch {
         let is_distant = || {
             cx.is_consensus_distant(cx.network.topology.replicas(partition))
@@ -214,8 +171,13 @@ impl Lateness {
             copy
         });
         let due = cx.now.after_nanos(match class.is_distant() {
-            true => self.ping_nanos(cx, node) + request.body.len() as u64 * TRANSMIT_NANOS_PER_BYTE,
-            false => self.delay_nanos(class),
+            true => {
+                // Another proposer must still have time after the ping.
+                let nanos_max = deadline.nanos_since(cx.now).min(LONG_PAUSE_NANOS_MIN) / 4;
+                ping_nanos(cx, node)
+                    + nanos_max.min(request.body.len() as u64 * TRANSMIT_NANOS_PER_BYTE)
+            }
+            false => cx.network.peers.delay_nanos(class),
         });
         self.next_check = self.next_check.min(due);
         // A read that has left its data centre can race only with this node's own replica.
@@ -239,14 +201,13 @@ impl Lateness {
     ) -> Origin {
         // A read that was sent to another data centre has no near replica to race with.
         if is_fault(status) && (to.watch.class.is_some() || to.read.is_none()) {
-            self.begin_race(&mut origin, deadline, to);
+            self.begin_race(&cx.network.peers, &mut origin, deadline, to);
         } else if let Some(class) = to.watch.class
             && status.class() == Class::Answered
             && !is_abandoned(&origin)
         {
-            let nanos = cx.now.nanos_since(to.sent);
-            self.delays[class as usize].add_or(nanos, class.first_delay_nanos());
-            self.spent = self.spent.saturating_sub(1);
+            cx.network.peers.note_latency(class, cx.now.nanos_since(to.sent));
+            cx.health_mut().earn_hedge();
         }
         if let Some(copy) = to.watch.repeatable.take() {
             cx.network.buffers.recycle(copy);
@@ -259,7 +220,13 @@ impl Lateness {
 
     /// Makes a repeatable request the first attempt of a race.
     #[cold]
-    fn begin_race(&mut self, origin: &mut Origin, deadline: Instant, to: &mut Destination) {
+    fn begin_race(
+        &mut self,
+        peers: &PeerTable,
+        origin: &mut Origin,
+        deadline: Instant,
+        to: &mut Destination,
+    ) {
         let Some(body) = to.watch.repeatable.take() else { return };
         let (sender, receiver) = oneshot::channel();
         to.watch.is_raced = true;
@@ -272,15 +239,9 @@ impl Lateness {
             body,
             attempts: vec![RaceAttempt { node: to.route.node, receiver, reply: None }],
             due: to.sent,
-            delay_nanos: to.watch.class.map_or(PAGE_WAIT_NANOS, |it| self.delay_nanos(it)),
+            delay_nanos: to.watch.class.map_or(PAGE_WAIT_NANOS, |it| peers.delay_nanos(it)),
             written: to.watch.written.take(),
         });
-    }
-
-    fn pay_for_hedge(&mut self) -> bool {
-        let has_budget = self.spent <= (HEDGES_SAVED_MAX - 1) * REQUESTS_PER_HEDGE;
-        self.spent += u32::from(has_budget) * REQUESTS_PER_HEDGE;
-        has_budget
     }
 }
 
@@ -305,14 +266,15 @@ impl Forwards {
             let Some(class) = to.watch.class else { continue };
             if to.watch.due <= now {
                 let (node, age, delay) =
-                    (to.route.node, now.nanos_since(to.sent), lateness.delay_nanos(class));
+                    (to.route.node, now.nanos_since(to.sent), cx.network.peers.delay_nanos(class));
                 let is_stuck = to.read.is_none()
                     && to.watch.repeatable.is_none()
                     && age >= UNREPEATABLE_DELAYS * delay;
                 let (is_silent, is_overdue, pause) = if class.is_distant() {
-                    let pause = lateness.ping_nanos(cx, node);
+                    let pause = ping_nanos(cx, node);
                     let is_silent = to.watch.probe(cx, to.route, pause);
-                    (is_silent, is_silent || age >= DISTANT_DELAYS * delay, pause)
+                    let patience = (DISTANT_DELAYS * delay).min(deadline.nanos_since(to.sent) / 2);
+                    (is_silent, is_silent || age >= patience, pause)
                 } else {
                     let is_silent = cx.network.peers.unheard_nanos(now, node) >= delay;
                     (is_silent, true, age.min(SILENT_NANOS))
@@ -320,11 +282,15 @@ impl Forwards {
                 if is_stuck || is_silent || is_abandoned(origin) {
                     cx.health_mut().note_late(now, node, age);
                 }
+                let is_free = !cx.can(node, TIMELY, None);
                 if is_overdue
                     && to.watch.repeatable.is_some()
-                    && (!cx.can(node, TIMELY, None) || lateness.pay_for_hedge())
+                    && (is_free || cx.health().can_pay_for_hedge())
                 {
-                    lateness.begin_race(origin, *deadline, to);
+                    if !is_free {
+                        cx.health_mut().pay_for_hedge();
+                    }
+                    lateness.begin_race(&cx.network.peers, origin, *deadline, to);
                 }
                 to.watch.due = now.after_nanos(pause);
             }

@@ -44,7 +44,7 @@ impl NativeClients<'_> {
         match origin {
             Origin::Connection(connection, ticket) => {
                 cx.admission.answered();
-                if ticket.account() != 0 {
+                if ticket.account() != 0 && !ticket.is_costly_hedge(answer.read_size()) {
                     cx.watched.quotas.charge_response(ticket.account(), answer.read_size());
                 }
                 let denial;

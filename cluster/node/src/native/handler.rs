@@ -2,6 +2,8 @@
 //!
 //! Invariant: the common cases (a read from memory or cache, a blind write) neither allocate nor start a task.
 
+use std::rc::Rc;
+
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
@@ -143,15 +145,16 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             return replies.failure(ticket, &OLD_CLIENT.into());
         }
         if let Some(account) = account(self.cx, scan.namespace) {
-            let account =
-                if replies.is_hedged() { account.for_hedge(self.cx.now) } else { account };
-            let is_page = scan.flags & RANGE == 0;
+            let (own, now) = (Rc::clone(&account), self.cx.now);
+            let account = if replies.is_hedged() { account.for_hedge(now) } else { account };
+            // The first attempt of a hedged page has already yielded to the application.
+            let is_page = scan.flags & RANGE == 0 && account.number == own.number;
             let demand = Demand { requests: 1, is_page, ..Demand::default() };
             if let Err(failure) = charge(self.cx, &account, demand) {
                 return replies.failure(ticket, &failure);
             }
             ticket.set_account(account.number);
-            scan.bytes_max = account.limit_page_size(self.cx.now, scan.bytes_max);
+            scan.bytes_max = own.limit_page_size(now, scan.bytes_max);
         }
         let page = WaitingPage { ticket, deadline, query: PageQuery::of_scan(&scan) };
         request_page(self, connection, work, replies, page);

@@ -300,9 +300,7 @@ impl Paxos {
         result: &KeyResult<'_>,
     ) {
         let moment = cx.moment();
-        if matches!(result, KeyResult::Shown { .. } | &KeyResult::NOTHING_NEW) {
-            cx.network.peers.replied(moment.now, from, id);
-        }
+        cx.network.peers.replied(moment.now, from, id);
         let Some(slot) = self.operations.find(id) else {
             return self.write_batches.handle_reply(cx, from, id, ballot, result);
         };
@@ -378,7 +376,7 @@ impl Paxos {
         }
         let is_read = matches!(ended, Ended::Read { .. });
         if operation.has_spares && is_read && !operation.machine.needs_records() {
-            cx.network.peers.read_ended(cx.now, operation.began, &operation.machine);
+            cx.network.peers.read_ended(cx.now, operation.id, operation.began, &operation.machine);
         }
         let conflicts = operation.machine.conflicts();
         cx.metrics.borrow_mut().counters.cas_conflicts += u64::from(conflicts);

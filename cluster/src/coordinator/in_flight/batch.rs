@@ -76,7 +76,7 @@ impl<'a, P> Step<'a, '_, P> {
             read.count_replicas();
             read.note_impaired(|node| self.health.is_impaired(moment.now, node));
         }
-        self.state.earn_hedge();
+        self.health.earn_hedge();
         let mut requests = no_requests();
         read.resume(known, &mut requests);
         let delay = order.iter().map(|node| self.health.hedge_delay(*node)).max().unwrap_or(0);

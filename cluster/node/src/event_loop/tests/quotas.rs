@@ -230,6 +230,17 @@ fn hedges_are_free_up_to_a_tenth_of_a_rate() {
 }
 
 #[test]
+fn hedge_of_a_large_read_is_refused() {
+    let mut tenant = Tenant::new(Quota::default());
+    assert_eq!(tenant.status(put(b"k", &[b'v'; 200_000])), Status::OK);
+    assert_eq!(tenant.hedge(Outgoing::Operation(get(b"k"))), Status::BUSY);
+    assert_eq!(tenant.hedge(Outgoing::Batch(&[get(b"k"), get(b"other")])), Status::BUSY);
+    // A refusal would deny the write.
+    assert_eq!(tenant.hedge(Outgoing::Batch(&[get(b"k"), put(b"other", b"v")])), Status::OK);
+    assert_eq!(tenant.status(get(b"k")), Status::OK);
+}
+
+#[test]
 fn hedge_cannot_pass_a_storage_quota() {
     let mut tenant = Tenant::new(Quota { stored_bytes: 1_000, ..Quota::default() });
     let quotas = &tenant.world.server.cx.watched.quotas;

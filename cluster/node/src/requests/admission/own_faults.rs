@@ -3,6 +3,7 @@
 //! Invariant: only the time in which the shard runs counts, so a pause of the process is taken for neither fault.
 
 use annulus_cluster::NodeId;
+use annulus_cluster::coordinator::health::SILENT_NANOS;
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
 use annulus_engine::model::Instant;
@@ -50,7 +51,9 @@ impl OwnFaults {
         if cx.store.visible() >= self.awaited.min(cx.store.appended()) {
             (self.awaited, self.log_nanos) = (cx.store.appended(), 0);
         }
-        cx.writes.is_late = self.log_nanos >= LOG_LATE_NANOS_MIN.max(2 * cx.writes.delay.nanos());
+        let late_nanos = LOG_LATE_NANOS_MIN.max(2 * cx.writes.delay.nanos_or(LOG_LATE_NANOS_MIN));
+        cx.writes.is_late = self.log_nanos >= late_nanos;
+        cx.writes.is_stuck = self.log_nanos >= late_nanos.max(SILENT_NANOS);
     }
 
     fn check_links<D: Disk, R: Runtime>(

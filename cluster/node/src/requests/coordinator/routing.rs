@@ -35,7 +35,7 @@ use crate::timeouts::{HEDGE_NANOS_MAX, HEDGE_NANOS_MIN, NO_SPACE_RETRY_MS};
 /// As [`plan`], for a get or a write. `is_fit` is whether this node may run it.
 ///
 /// # Errors
-/// The refusal of a put that too few nodes have space for.
+/// The refusal of a put that too few nodes have space for, or of a write that another replica should propose.
 #[inline]
 pub(super) fn plan_request<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
@@ -74,6 +74,15 @@ pub(super) fn plan_request<D: Disk, R: Runtime>(
         && let Some(node) = intact_replica(cx, placed, planned)
     {
         return Ok(Plan::Forward(node));
+    }
+    // The sender cannot tell this wait from that for a distant majority, and runs the write elsewhere after a refusal.
+    if cx.writes.is_stuck
+        && hops == 1
+        && is_repeatable(request)
+        && namespace.mode == Mode::Linearizable
+        && (cx.is_consensus_distant(replicas) || !placed.topology.is_near(entry))
+    {
+        return Err(Failure::new(Status::UNAVAILABLE, "the disk of the key's proposer is stalled"));
     }
     let needs_own_log = match routing {
         Routing::OrderedWrite => true,
@@ -137,8 +146,12 @@ fn is_direct(request: &Request<'_>) -> bool {
 /// cannot tell a distant majority from a silent proposer. `forward/late.rs` can, and then runs the write elsewhere.
 #[inline]
 fn keeps_proposer<D: Disk, R: Runtime>(cx: &Context<D, R>, placed: &PlacedRequest<'_>) -> bool {
-    matches!(placed.request, Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) if options.once.is_some())
-        && cx.is_consensus_distant(placed.replicas)
+    is_repeatable(placed.request) && cx.is_consensus_distant(placed.replicas)
+}
+
+#[inline]
+fn is_repeatable(request: &Request<'_>) -> bool {
+    matches!(request, Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) if options.once.is_some())
 }
 
 /// For an ADD: the time since the last message of the key's first replica, if that is another node and connected. Jitter makes

@@ -189,7 +189,7 @@ impl Paxos {
             operation.machine.reset(own, &[replicas], goal, needed, deadline, seed);
             // While the key is being written, its replicas are likely to differ.
             if is_read && begun.followed_since.is_none() && !self.queues.contains(token) {
-                targets = cx.network.peers.choose_readers(own, replicas, now, id);
+                targets = cx.network.peers.choose_readers(own, replicas, now);
             }
         }
         operation.machine.set_expiry(expiry);

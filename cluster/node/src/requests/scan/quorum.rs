@@ -27,12 +27,12 @@ use crate::context::memory::NO_MEMORY;
 use crate::context::responder::Responder;
 use crate::delivery::answer::{Answer, Origin};
 use crate::delivery::reply::{Target, client_message, failure_of};
-use crate::forward::late::LatencyClass;
 use crate::forward::{ForwardRequest, Route};
 use crate::health::abilities::PRESENT;
 use crate::lifecycle::SafetyRule;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
+use crate::peers::lateness::LatencyClass;
 use crate::replica::basis;
 use crate::requests::scan::page::{
     LocalPage, PageRequest, PageStep, PeerPage, Quorum, QuorumPage, RawReply, ScanResult,
@@ -257,7 +257,7 @@ fn request_versions<D: Disk, R: Runtime>(
     let (deadline, is_far) =
         (request.deadline, quorum.peers.iter().any(|it| cx.health().is_far(*it)));
     let usual_nanos =
-        if is_far { PAGE_WAIT_NANOS } else { forwards.lateness.delay_nanos(LatencyClass::Page) };
+        if is_far { PAGE_WAIT_NANOS } else { cx.network.peers.delay_nanos(LatencyClass::Page) };
     let wait_nanos = (usual_nanos.max(4 * local_nanos) << request.late_attempts)
         .min(deadline.nanos_since(cx.now) / 2);
     let may_move = quorum.has_spare && request.late_attempts < LATE_ATTEMPTS_MAX;

@@ -10,7 +10,10 @@ const HEDGE_TURNS: u64 = 4;
 
 /// Three nodes that store the key `k`.
 fn with_key(data_centres: u32) -> Cluster {
-    let mut cluster = Cluster::in_data_centres(3, data_centres);
+    store_key(Cluster::in_data_centres(3, data_centres))
+}
+
+fn store_key(mut cluster: Cluster) -> Cluster {
     let settings = Settings { mode: Some(namespaces::Mode::Linearizable), ..Settings::default() };
     assert_eq!(cluster.create(1, "registers", settings).0, Status::OK);
     cluster.run(2_500 * MS);
@@ -54,25 +57,70 @@ fn usual_read(cluster: &mut Cluster) -> (u32, u32, u64) {
 }
 
 #[test]
-fn paused_replica_delays_one_read_and_is_avoided_until_it_replies_to_a_probe() {
+fn paused_replica_delays_one_read_and_is_avoided_for_a_multiple_of_its_pause() {
     let mut cluster = with_key(1);
     let (first, spare, usual_turns) = usual_read(&mut cluster);
     cluster.paused = Some(first);
     assert_eq!(read(&mut cluster), (vec![first, spare], usual_turns + HEDGE_TURNS));
-    let mut probes = 0;
     for _ in 0..40 {
-        let (contacted, turns) = read(&mut cluster);
-        assert!(contacted.contains(&spare) && turns == usual_turns, "{contacted:?}, {turns} turns");
-        probes += contacted.len() - 1;
+        assert_eq!(read(&mut cluster), (vec![spare], usual_turns));
     }
-    assert_eq!(probes, 2);
-    // Its late replies do not count.
     cluster.paused = None;
-    cluster.run(2 * MS);
+    cluster.run(100 * MS);
     assert_eq!(read(&mut cluster).0, [spare]);
-    cluster.run(25 * MS);
-    assert_eq!(read(&mut cluster).0, [2, 3]);
+    cluster.run(2_000 * MS);
     assert_eq!(read(&mut cluster).0, [first]);
+}
+
+/// Reads a last-write-wins key at node 1. Returns whether the paused node was sent a request for it.
+fn quorum_read_contacts_paused_node(cluster: &mut Cluster) -> bool {
+    let paused = cluster.paused.unwrap() as usize - 1;
+    let kept = cluster.nodes[paused].inbox.len();
+    let mut body = Vec::new();
+    get_of(0, "k", OperationFlags::default()).encode(&mut body);
+    let id = cluster.begin(1, Opcode::Get, body);
+    cluster.wait(1, id);
+    let is_read = |bytes| matches!(PeerMessage::decode(bytes), Ok(PeerMessage::Read { .. }));
+    cluster.nodes[paused].inbox[kept..].iter().any(|it| is_read(&it.1))
+}
+
+#[test]
+fn node_that_one_kind_of_request_finds_late_is_avoided_by_all() {
+    for finder in ["linearizable read", "quorum read", "forwarded write"] {
+        let mut cluster = store_key(super::batches::finalized(3));
+        let (first, spare, usual_turns) = usual_read(&mut cluster);
+        // A key whose proposer is that node.
+        let proposer = |cluster: &Cluster, key: &str| {
+            let topology = &cluster.nodes[0].server.cx.network.topology;
+            let token = get_of(REGISTERS, key, OperationFlags::default()).token();
+            topology.replicas(token.partition(topology.partition_bits()))[0]
+        };
+        let key =
+            (0..).map(|it| it.to_string()).find(|it| proposer(&cluster, it).0 == first).unwrap();
+        let begin_write = |cluster: &mut Cluster| {
+            let mut body = Vec::new();
+            put_of(REGISTERS, &key, OperationFlags::default()).encode(&mut body);
+            cluster.begin(1, Opcode::Put, body)
+        };
+        cluster.paused = Some(first);
+        match finder {
+            "linearizable read" => _ = read(&mut cluster),
+            // The first of them are hedged before the node counts as late.
+            "quorum read" => assert!((0..100).any(|_| {
+                quorum_read_contacts_paused_node(&mut cluster);
+                let cx = &cluster.nodes[0].server.cx;
+                cx.health().is_any_late(cx.now)
+            })),
+            _ => {
+                begin_write(&mut cluster);
+                cluster.run(30 * MS);
+            }
+        }
+        assert!(!quorum_read_contacts_paused_node(&mut cluster), "{finder}");
+        assert_eq!(read(&mut cluster), (vec![spare], usual_turns), "{finder}");
+        let id = begin_write(&mut cluster);
+        assert_eq!(cluster.wait(1, id).0, Status::OK, "{finder}");
+    }
 }
 
 #[test]
@@ -81,8 +129,9 @@ fn avoided_replica_is_used_again_when_the_other_one_pauses() {
     let (first, spare, usual_turns) = usual_read(&mut cluster);
     for (paused, other) in [(first, spare), (spare, first)] {
         cluster.paused = Some(paused);
-        assert_eq!(read(&mut cluster), (vec![paused, other], usual_turns + HEDGE_TURNS));
-        assert_eq!(read(&mut cluster), (vec![other], usual_turns));
+        let (contacted, turns) = read(&mut cluster);
+        assert!(contacted == [paused, other] && turns <= usual_turns + HEDGE_TURNS + 1, "{turns}");
+        assert_eq!(read(&mut cluster).1, usual_turns);
     }
 }
 

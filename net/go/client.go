@@ -25,6 +25,7 @@ import (
 	"log/slog"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"annulus.invalid/annulus/internal/cluster"
@@ -78,6 +79,7 @@ type Client struct {
 
 	retries, hedges budget
 	latencies       latencies
+	batchLatency    atomic.Pointer[latency] // Of the latest batch.
 	floor           floor
 	writers         writers
 	counters        counters
@@ -99,7 +101,7 @@ func Connect(ctx context.Context, address string, config *Config) (*Client, erro
 		return nil, newError(ErrRefused, nil, err)
 	}
 	client := &Client{timeout: cmp.Or(config.Timeout, time.Second), repeatWrites: config.RepeatWrites, omitsAsOf: config.OmitAsOf}
-	client.hedges.spent.Store(budgetBurst * answersPerHedge)
+	client.hedges.spent.Store((budgetBurst - 1) * answersPerHedge)
 	client.cluster, err = cluster.Connect(ctx, parsed, settings, client.timeout)
 	if err != nil {
 		return nil, connectError(err)

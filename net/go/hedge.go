@@ -7,6 +7,7 @@ package annulus
 import (
 	"cmp"
 	"slices"
+	"time"
 
 	"annulus.invalid/annulus/internal/cluster"
 	"annulus.invalid/annulus/internal/wire"
@@ -16,7 +17,7 @@ const (
 	doublingsMax = 10
 
 	// Only stuck attempts may use this part of the budget, so that jitter on all nodes cannot hold up a failover. A new
-	// client has only this part.
+	// client has this part, and one more hedge.
 	hedgeReserve = 10
 )
 
@@ -30,19 +31,31 @@ func (c *Client) setDelay(f *flight) {
 		size, doublings = size+a.size(), max(doublings, a.attemptCount-1)
 	}
 	f.latency = c.latencyOf(leader.class(f.Opcode == wire.OpBatch, size))
+	if f.Opcode == wire.OpBatch {
+		c.batchLatency.Store(f.latency)
+	}
 	f.firstDelay = f.latency.delay()
 	f.Delay = f.firstDelay << min(doublings, doublingsMax)
 }
 
-// hasHedge reports whether a later attempt of one of the flight's requests is unanswered.
+// routingDelay is the time for which a request waits for a connection before it uses a substitute. The class of a batch
+// is not known yet, so its entries wait as long as the latest batch could take.
+func (c *Client) routingDelay(r *request) time.Duration {
+	if latest := c.batchLatency.Load(); r.batched && latest != nil {
+		return latest.delay()
+	}
+	return c.latencyOf(r.class(r.batched, r.size())).delay()
+}
+
+// hasHedge reports whether a later attempt of one of the flight's requests is unanswered, or was refused as a hedge.
 func (f *flight) hasHedge() bool {
-	return slices.ContainsFunc(f.attempts, func(a attempt) bool { return a.awaitsAfter(f.serial) })
+	return slices.ContainsFunc(f.attempts, func(a attempt) bool { return a.awaitsAfter(f.serial) || a.hedgeRefused })
 }
 
 // learn records the latency of an answered flight. A hedge was needless if the attempt before it was answered first, or if
 // a large reply is late from either replica.
 func (f *flight) learn(hadHedge bool, reply []byte) {
-	s := sample{elapsed: f.Latency(), bytes: int64(len(f.Body) + len(reply))}
+	s := sample{elapsed: f.Latency(), bytes: int64(len(f.Body) + len(reply)), isHedge: f.IsHedge}
 	if s.elapsed >= f.firstDelay && ((hadHedge && !f.IsHedge) || (wire.IsSliced(reply) && (hadHedge || f.IsHedge))) {
 		s.shortDelay = f.firstDelay
 	}

@@ -270,7 +270,7 @@ func TestHedging(t *testing.T) {
 		})
 		equal(t, worst, 80*ms)
 	})
-	for answers, earned := range map[int]int{0: 0, 500: 10} {
+	for answers, earned := range map[int]int{0: 1, 500: 10} {
 		inVirtualTime(t, fmt.Sprint("keeps a reserve for stuck attempts after ", answers), wire.LWW, func(t *testing.T, v *virtual) {
 			v.dataCentres = []string{"a", "a"}
 			ns := v.open(false)
@@ -376,10 +376,17 @@ func TestHedgesOfAHealthyCluster(t *testing.T) {
 		slowKeys(v, 5*ms, &mockReply{wire.OK, body})
 		equal(t, hedges(v, func(ns *annulus.Namespace) { must(ns.Get(ctx, "k")) }) <= 2, true)
 	})
+	inVirtualTime(t, "a hedge after a refused one is not marked", wire.LWW, func(t *testing.T, v *virtual) {
+		v.features.Or(uint64(wire.FeatureHedged))
+		v.script(step{never, nil}, step{0, failure(wire.Busy)}, step{0, absent})
+		v.open(false).Get(ctx, "k")
+		equal(t, len(v.seen()), 3)
+		equal(t, int(v.marked.Load()), 1)
+	})
 	inVirtualTime(t, "a hedge is marked for the quota", wire.LWW, func(t *testing.T, v *virtual) {
+		v.respond = func(i int, _ arrival) *mockReply { v.sleep(time.Duration(1-i%2) * never); return absent }
 		for marked, feature := range []wire.Features{0, wire.FeatureHedged} {
 			v.features.Or(uint64(feature))
-			v.respond = func(i int, _ arrival) *mockReply { v.sleep(time.Duration(1-i%2) * never); return absent }
 			v.open(false).Get(ctx, "k")
 			equal(t, int(v.marked.Load()), marked)
 		}

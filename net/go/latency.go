@@ -1,7 +1,7 @@
 // How long an attempt may take before it is hedged, by class of request (rule 45).
 //
 // The delay follows the usual latency of its class, but is at least the class's floor. The floor begins high, because one
-// sample says little. A needless hedge raises it again, until later calls have made up for the hedge.
+// sample says little. A needless hedge raises it again, until later calls or a useful hedge have made up for it.
 
 package annulus
 
@@ -71,6 +71,11 @@ func (c *Client) latencyOf(of class) *latency {
 func (c *Client) withClass(all map[class]*latency, added class) *map[class]*latency {
 	first := max(firstDelayMin, c.cluster.FirstHedgeDelay())
 	if added.sizePower > 0 {
+		// Large requests are rare, so they begin with what small ones have shown.
+		smallest := added
+		if smallest.sizePower = 0; all[smallest] != nil {
+			first = all[smallest].delay()
+		}
 		first += transferPerByte * 4096 << (2 * added.sizePower)
 	}
 	if all == nil {
@@ -86,6 +91,7 @@ type sample struct {
 	elapsed    time.Duration
 	bytes      int64         // Of the request and the reply.
 	shortDelay time.Duration // The delay, if it was too short and has caused a needless hedge.
+	isHedge    bool
 }
 
 // A latency is the estimate for one class. Of two concurrent samples, one can be lost.
@@ -118,15 +124,18 @@ func (l *latency) add(s sample) {
 	mean += (elapsed - mean) / float32(count)
 	l.bits.Store(uint64(math.Float32bits(mean))<<32 | uint64(math.Float32bits(deviation)))
 
-	floor := l.floor.Load()
+	floor, weight := l.floor.Load(), int64(1)
+	if s.isHedge {
+		weight = debtFactor
+	}
 	if s.shortDelay != 0 {
 		// The size of a reply is not known beforehand, so the delay of its whole class must cover it.
 		explained := 2*s.shortDelay + time.Duration(s.bytes)*transferPerByte
 		l.debtCalls.Add(debtFactor - 1)
 		l.debtBytes.Add((debtFactor - 1) * s.bytes)
 		l.floor.Store(max(floor, int64(min(explained, 2*s.elapsed))))
-	} else if floor > 0 && max(repay(&l.debtCalls, 1), repay(&l.debtBytes, s.bytes)) <= 0 {
-		l.floor.CompareAndSwap(floor, floor*3/4)
+	} else if floor > 0 && max(repay(&l.debtCalls, weight), repay(&l.debtBytes, weight*s.bytes)) <= 0 {
+		l.floor.CompareAndSwap(floor, floor/2)
 	}
 }
 

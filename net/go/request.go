@@ -34,22 +34,23 @@ type request struct {
 	once         writer
 	repetition   repetition
 
-	repeatable  bool // The last attempt is harmless to repeat.
-	unknown     bool // An ended attempt of this write may be applied.
-	hasAnswer   bool // An attempt was executed, even if its reply is not final.
-	sharesKey   bool // Another entry of the batch has the same key.
-	withoutOnce bool
-	batched     bool
-	failedOver  bool  // The free retry after the loss of a node is used up.
-	moved       bool  // The free move to an untried replica is used up.
-	lacksBudget bool  // The retry budget has ended the request.
-	expiries    uint8 // Counts of retries that have their own limits.
-	laggards    uint8
-	pastCaps    uint8
-	fences      uint8
-	lookups     uint8
-	failure     *wire.Failure // The last error reply.
-	cause       error         // Why the last attempt had no reply.
+	repeatable   bool // The last attempt is harmless to repeat.
+	unknown      bool // An ended attempt of this write may be applied.
+	hasAnswer    bool // An attempt was executed, even if its reply is not final.
+	sharesKey    bool // Another entry of the batch has the same key.
+	withoutOnce  bool
+	batched      bool
+	failedOver   bool  // The free retry after the loss of a node is used up.
+	moved        bool  // The free move to an untried replica is used up.
+	lacksBudget  bool  // The retry budget has ended the request.
+	hedgeRefused bool  // A node has found a hedge too costly, so the next one is an ordinary request.
+	expiries     uint8 // Counts of retries that have their own limits.
+	laggards     uint8
+	pastCaps     uint8
+	fences       uint8
+	lookups      uint8
+	failure      *wire.Failure // The last error reply.
+	cause        error         // Why the last attempt had no reply.
 
 	done    bool
 	err     error
@@ -122,7 +123,7 @@ func (c *call) pick(r *request) *cluster.Conn {
 	}
 	// Two replicas could both find a local condition true, so slowness does not move such a write.
 	if r.route.Delay = 0; r.isTimed() && !r.isLocalCondition() {
-		r.route.Delay = c.client.latencyOf(r.class(false, r.size())).delay()
+		r.route.Delay = c.client.routingDelay(r)
 	}
 	conn, err := c.client.cluster.Pick(c.ctx, &r.route, c.deadline)
 	if denial, ok := err.(*wire.Failure); ok {

@@ -108,7 +108,7 @@ func (c *call) add(r *request, conn *cluster.Conn) {
 	if a.capped {
 		f.addCap(a)
 	}
-	f.IsHedge = f.IsHedge || len(r.pending) > 0
+	f.IsHedge = f.IsHedge || (len(r.pending) > 0 && !r.hedgeRefused)
 	f.attempts, r.pending = append(f.attempts, a), append(r.pending, f)
 	f.awaited++
 	r.attemptCount++
@@ -202,6 +202,7 @@ func (c *call) receive(f *flight) (answered bool) {
 		if result.Err != nil || !(result.Status.Answered() || result.Status.Refused()) {
 			f.NoteFailure()
 		}
+		a.hedgeRefused = a.hedgeRefused || (f.IsHedge && result.Err == nil && result.Status == wire.Busy)
 		a.next = c.settle(a, f, result)
 		if a.acceptAcknowledgement(); len(a.pending) > 0 {
 			c.replace(a.request, f)

@@ -98,14 +98,23 @@ class HedgeTest extends HedgeFixture {
     }
 
     @Test
+    void refusedHedgePostponesTheNextOneWhichIsNotMarked() {
+        CompletableFuture<?> get = open("lww").getAsync(KEY);
+        next(0, 1);
+        next(1, 3).fail(Status.BUSY.code(), 50, 0);
+        assertWaits(get, 45);
+        assertFalse(next(2, 30).isMarked);
+    }
+
+    @Test
     void namespacesAndSizesHaveTheirOwnDelays() {
         Namespace exact = open("linearizable");
-        CompletableFuture<?> large = exact.putAsync(KEY, new byte[5000]);
+        CompletableFuture<?> large = exact.putAsync(KEY, new byte[20_000]);
         next(0, 1);
         new Namespace(cluster.engine, "lww", cluster.namespace("lww"), TIMEOUT, TIMEOUT, Level.DEFAULT, Level.DEFAULT)
                 .getAsync(KEY);
         next(0, 1);
-        assertWaits(large, 15);
+        assertWaits(large, 4);
     }
 
     @Test

@@ -72,6 +72,8 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     long triedRetryAt;
     /** Whether a refusal has ended the hedging of the unanswered attempts. */
     boolean isRefused;
+    /** Whether a node has found a hedge too costly, so that the next one is an ordinary request. */
+    boolean isHedgeRefused;
     boolean hasMovedAtOnce;
     boolean hasFailedOver;
     boolean hasSlowAttempt;

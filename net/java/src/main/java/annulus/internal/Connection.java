@@ -216,7 +216,7 @@ final class Connection {
         int flags = 0;
         for (Attempt attempt = first; attempt != null; attempt = attempt.nextInRequest) {
             attempt.onSent(request);
-            flags |= attempt.isHedge && marksHedges ? Wire.HEDGED : 0;
+            flags |= attempt.isHedge && marksHedges && !attempt.call.isHedgeRefused ? Wire.HEDGED : 0;
         }
         long remaining = Math.max(1000, Math.min(deadline - loop.now, REMAINING_MAX));
         int hint = hello != null && hello.has(Hello.MAP) ? engine.topology.hint : 0;

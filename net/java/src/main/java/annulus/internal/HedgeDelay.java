@@ -2,8 +2,8 @@ package annulus.internal;
 
 /**
  * Derives the hedge delay of one class of requests from their recent latency (rule 45). The delay is at least a floor,
- * which begins high because one sample says little. A needless hedge raises the floor again, until later calls have
- * made up for the hedge.
+ * which begins high because one sample says little. A needless hedge raises the floor again, until later calls or a
+ * useful hedge have made up for it.
  */
 final class HedgeDelay {
     static final long MIN = 2 * Loop.MS;
@@ -30,17 +30,18 @@ final class HedgeDelay {
     }
 
     /** Records an answered attempt. The bytes are those of its request and its reply. */
-    void add(long latency, long bytes) {
+    void add(long latency, long bytes, boolean isUsefulHedge) {
         long sample = Math.min(latency, 2 * get());
         sampleCount = Math.min(sampleCount + 1, SAMPLES_MAX);
         if (sampleCount > 1) {
             deviation += (Math.abs(sample - mean) - deviation) / sampleCount;
         }
         mean += (sample - mean) / sampleCount;
-        debtCalls = Math.max(0, debtCalls - 1);
-        debtBytes = Math.max(0, debtBytes - bytes);
+        int weight = isUsefulHedge ? DEBT_FACTOR : 1;
+        debtCalls = Math.max(0, debtCalls - weight);
+        debtBytes = Math.max(0, debtBytes - weight * bytes);
         if (debtCalls == 0 && debtBytes == 0) {
-            floor -= floor / 4;
+            floor /= 2;
         }
     }
 

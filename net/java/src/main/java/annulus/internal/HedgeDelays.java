@@ -36,8 +36,11 @@ final class HedgeDelays {
                 slot = find(key);
             }
             long transfer = sizePower == 0 ? 0 : HedgeDelay.TRANSFER_PER_BYTE * 4096 << 2 * sizePower;
+            // Large requests are rare, so they begin with what small ones have shown.
+            HedgeDelay smallest = delays[find(key - sizePower)];
+            long usual = smallest == null ? Math.max(FIRST_MIN, serverDelay + 2 * handshakeMin) : smallest.get();
             classes[slot] = key;
-            delays[slot] = new HedgeDelay(Math.max(FIRST_MIN, serverDelay + 2 * handshakeMin) + transfer);
+            delays[slot] = new HedgeDelay(usual + transfer);
         }
         return delays[slot];
     }

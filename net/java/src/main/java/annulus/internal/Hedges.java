@@ -12,7 +12,7 @@ final class Hedges {
     private static final int BUDGET_MAX = 20 * HEDGE_COST;
     /**
      * Only stuck attempts may use this part of the budget, so that jitter on all nodes cannot hold up a failover. A new
-     * client has only this part.
+     * client has this part, and one more hedge.
      */
     private static final int BUDGET_RESERVE = 10 * HEDGE_COST;
     private static final int STUCK_DELAYS = 4;
@@ -24,7 +24,7 @@ final class Hedges {
 
     private final Engine engine;
     private final Loop loop;
-    private int budget = BUDGET_RESERVE;
+    private int budget = BUDGET_RESERVE + HEDGE_COST;
 
     Hedges(Engine engine) {
         this.engine = engine;
@@ -192,6 +192,6 @@ final class Hedges {
         if (wasNeedless && latency >= attempt.firstDelay) {
             delay.onNeedlessHedge(attempt.firstDelay, latency, bytes);
         }
-        delay.add(latency, bytes);
+        delay.add(latency, bytes, attempt.isHedge && !wasNeedless);
     }
 }

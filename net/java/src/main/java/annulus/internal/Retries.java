@@ -178,6 +178,7 @@ final class Retries {
     private void onFailure(Attempt attempt, Failure failure) {
         Call<?> call = attempt.call;
         call.failure = failure;
+        call.isHedgeRefused |= attempt.isHedge && failure.status() == Status.BUSY;
         boolean awaitsLaterAttempt = call.latest != attempt && call.latest.isUnanswered;
         // An answer that this driver does not know also leaves open whether the write took effect.
         if (!failure.isOutcomeUnknown() && failure.code() >= 64) {

@@ -16,13 +16,13 @@ class HedgeTimingTest {
         HedgeDelay delay = new HedgeDelay(20 * MS);
         assertEquals(20 * MS, delay.get());
         for (int i = 0; i < 32; i++) {
-            delay.add(8 * MS, 100);
+            delay.add(8 * MS, 100, false);
         }
         assertEquals(16 * MS, delay.get());
-        delay.add(7000 * MS, 100);
+        delay.add(7000 * MS, 100, false);
         assertEquals(20_500_000, delay.get());
         for (int i = 0; i < 300; i++) {
-            delay.add(MS / 10, 100);
+            delay.add(MS / 10, 100, false);
         }
         assertEquals(2 * MS, delay.get());
     }
@@ -32,11 +32,11 @@ class HedgeTimingTest {
         HedgeDelay delay = new HedgeDelay(0);
         delay.onNeedlessHedge(2 * MS, 5 * MS, 1_000_000);
         for (int i = 0; i < 999; i++) {
-            delay.add(MS / 10, 100_000);
+            delay.add(MS / 10, 100_000, false);
         }
         assertEquals(10 * MS, delay.get());
         for (int i = 0; i < 10; i++) {
-            delay.add(MS / 10, 100_000);
+            delay.add(MS / 10, 100_000, false);
         }
         assertEquals(2 * MS, delay.get());
     }

@@ -13,6 +13,7 @@ use std::time::{Instant, UNIX_EPOCH};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_node::units::Size;
+use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::{Directories, micros, monotonic_now, short_id};
@@ -134,23 +135,30 @@ pub struct Listing {
 
 impl Catalog {
     /// Lists the backups. Of those that the target's cache describes, only the last one is checked for damage.
-    pub async fn read(&self, target: &Target) -> Result<Listing> {
-        let entries = manifest::list(target, BACKUPS).await?;
-        let earlier = entries.split_last().map_or(&[][..], |(_, earlier)| earlier);
-        let is_known = |entry: &Entry| self.by_path.borrow().contains_key(&entry.path);
-        let needs_cache = self.by_path.borrow().is_empty() || !earlier.iter().all(is_known);
-        let cached = if needs_cache { load_cache(target).await? } else { Vec::new() };
-        for summary in cached.iter().filter(|it| Some(&it.entry) != entries.last()) {
-            self.by_path.borrow_mut().entry(summary.entry.path.clone()).or_insert(summary.clone());
-        }
-        self.read_entries(target, entries).await?.with_lost(target, cached).await
+    pub fn read<'a>(&'a self, target: &'a Target) -> LocalBoxFuture<'a, Result<Listing>> {
+        Box::pin(async move {
+            let entries = manifest::list(target, BACKUPS).await?;
+            let earlier = entries.split_last().map_or(&[][..], |(_, earlier)| earlier);
+            let is_known = |entry: &Entry| self.by_path.borrow().contains_key(&entry.path);
+            let needs_cache = self.by_path.borrow().is_empty() || !earlier.iter().all(is_known);
+            let cached = if needs_cache { load_cache(target).await? } else { Vec::new() };
+            for summary in cached.iter().filter(|it| Some(&it.entry) != entries.last()) {
+                self.by_path
+                    .borrow_mut()
+                    .entry(summary.entry.path.clone())
+                    .or_insert(summary.clone());
+            }
+            self.read_entries(target, entries).await?.with_lost(target, cached).await
+        })
     }
 
     /// Lists the backups, and checks all their documents for damage.
-    pub async fn read_checked(target: &Target) -> Result<Listing> {
-        let entries = manifest::list(target, BACKUPS).await?;
-        let listing = Catalog::default().read_entries(target, entries).await?;
-        listing.with_lost(target, load_cache(target).await?).await
+    pub fn read_checked(target: &Target) -> LocalBoxFuture<'_, Result<Listing>> {
+        Box::pin(async move {
+            let entries = manifest::list(target, BACKUPS).await?;
+            let listing = Catalog::default().read_entries(target, entries).await?;
+            listing.with_lost(target, load_cache(target).await?).await
+        })
     }
 
     async fn read_entries(&self, target: &Target, entries: Vec<Entry>) -> Result<Listing> {

@@ -4,6 +4,7 @@
 //! with the journal that was open when the backup ended. The journals of stopped nodes may complete its end.
 
 use annulus_engine::journal::decode_file;
+use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt as _, stream};
 
 use super::heads::{self, Head};
@@ -262,20 +263,29 @@ pub(super) async fn last_interval(target: &Target, backup: &Backup) -> Result<Op
 
 /// The latest time to which all namespaces can be restored from this backup, in microseconds since
 /// 2024; `None` if the archive does not continue the backup.
-pub async fn reach(target: &Target, backup: &Backup) -> Result<Option<u64>> {
-    let Some(base) = &backup.interval else {
-        let last = legacy::chain(target, backup, u64::MAX).await?.pop();
-        return Ok(last.map(|document| document.wall().0));
-    };
-    let is_gap = |interval: &Interval, document: &mut Backup| {
-        document.shards = Vec::new();
-        interval.nodes.is_empty() || interval.check(&document.namespaces).is_err()
-    };
-    let mut chain = Chain::load(target, backup, is_gap).await?;
-    let gap = complete_intervals(base, &chain.intervals).len();
-    chain.end_at_gap(target, backup, gap).await?;
-    let complete = complete_intervals(base, &chain.intervals);
-    Ok(complete.iter().rev().find_map(Interval::complete_us).filter(|it| *it >= backup.wall().0))
+pub fn reach<'a>(
+    target: &'a Target,
+    backup: &'a Backup,
+) -> LocalBoxFuture<'a, Result<Option<u64>>> {
+    Box::pin(async move {
+        let Some(base) = &backup.interval else {
+            let last = legacy::chain(target, backup, u64::MAX).await?.pop();
+            return Ok(last.map(|document| document.wall().0));
+        };
+        let is_gap = |interval: &Interval, document: &mut Backup| {
+            document.shards = Vec::new();
+            interval.nodes.is_empty() || interval.check(&document.namespaces).is_err()
+        };
+        let mut chain = Chain::load(target, backup, is_gap).await?;
+        let gap = complete_intervals(base, &chain.intervals).len();
+        chain.end_at_gap(target, backup, gap).await?;
+        let complete = complete_intervals(base, &chain.intervals);
+        Ok(complete
+            .iter()
+            .rev()
+            .find_map(Interval::complete_us)
+            .filter(|it| *it >= backup.wall().0))
+    })
 }
 
 /// The intervals before the first gap.
@@ -287,30 +297,36 @@ fn complete_intervals<'a>(base: &Interval, later: &'a [Interval]) -> &'a [Interv
 }
 
 /// Whether the archive contains writes that the backup does not.
-pub async fn has_newer_writes(target: &Target, backup: &Backup) -> Result<bool> {
-    let Some(base) = &backup.interval else {
-        return Ok(!legacy::chain(target, backup, backup.moment + 1).await?.is_empty());
-    };
-    // The backup has ended within the first two journals.
-    let is_after = |it: &Interval, _: &mut Backup| {
-        base.position_in(&it.position.series)
-            .is_none_or(|ended| it.position.sequence > ended.sequence)
-    };
-    let chain = Chain::load(target, backup, is_after).await?;
-    if chain.is_followed(target, &backup.cluster, Backup::has_files).await? {
-        return Ok(true);
-    }
-    let (stops, _) = stops::load_all(target, backup, &[], backup.moment).await?;
-    let stops = stops.iter().filter(|stop| stop.moment > backup.moment);
-    let shards = stops.chain(chain.documents.iter().rev()).flat_map(|document| &document.shards);
-    for (shard, file) in
-        shards.flat_map(|shard| shard.files.iter().rev().map(move |it| (shard, it)))
-    {
-        let bytes = load_file(target, file).await?;
-        let elapsed_us = decode_file(&bytes).ok().and_then(|it| Some(it.last()?.elapsed_us));
-        if elapsed_us.is_none_or(|elapsed_us| shard.began_us + elapsed_us > backup.wall().0) {
+pub fn has_newer_writes<'a>(
+    target: &'a Target,
+    backup: &'a Backup,
+) -> LocalBoxFuture<'a, Result<bool>> {
+    Box::pin(async move {
+        let Some(base) = &backup.interval else {
+            return Ok(!legacy::chain(target, backup, backup.moment + 1).await?.is_empty());
+        };
+        // The backup has ended within the first two journals.
+        let is_after = |it: &Interval, _: &mut Backup| {
+            base.position_in(&it.position.series)
+                .is_none_or(|ended| it.position.sequence > ended.sequence)
+        };
+        let chain = Chain::load(target, backup, is_after).await?;
+        if chain.is_followed(target, &backup.cluster, Backup::has_files).await? {
             return Ok(true);
         }
-    }
-    Ok(false)
+        let (stops, _) = stops::load_all(target, backup, &[], backup.moment).await?;
+        let stops = stops.iter().filter(|stop| stop.moment > backup.moment);
+        let shards =
+            stops.chain(chain.documents.iter().rev()).flat_map(|document| &document.shards);
+        for (shard, file) in
+            shards.flat_map(|shard| shard.files.iter().rev().map(move |it| (shard, it)))
+        {
+            let bytes = load_file(target, file).await?;
+            let elapsed_us = decode_file(&bytes).ok().and_then(|it| Some(it.last()?.elapsed_us));
+            if elapsed_us.is_none_or(|elapsed_us| shard.began_us + elapsed_us > backup.wall().0) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    })
 }

@@ -3,6 +3,7 @@
 //! Invariant: the target's lock keeps backups out, and nothing of the archive is deleted. The objects are recorded before
 //! the manifest is deleted, so retention or the next deletion finishes an interrupted one.
 
+use futures_util::future::LocalBoxFuture;
 use std::collections::BTreeSet;
 
 use super::catalog::Catalog;
@@ -23,36 +24,38 @@ pub struct Deleted {
 }
 
 /// Deletes the backup of this name, even if its manifest is damaged.
-pub async fn delete(target: &Target, name: &str) -> Result<Deleted> {
-    // Nothing is written to a location that lacks the backup.
-    manifest::find_entry(target, name).await?;
-    // With a wrong key every manifest looks damaged. The marker or an intact manifest proves the key.
-    let listing = Catalog::default().read(target).await?;
-    let owner = match marker::read(target).await? {
-        Some(owner) => owner,
-        None => match listing.backups.last() {
-            Some(backup) => backup.cluster.clone(),
-            None => listing.newest()?.cluster.clone(),
-        },
-    };
-    let lock = Lock::take(target).await?;
-    lock.hold(async {
-        let entry = manifest::find_entry(target, name).await?;
-        let objects = match manifest::load(target, &entry).await {
-            Ok(backup) => {
-                let objects = backup.files().map(|file| file.object.clone());
-                objects.filter(|it| retention::is_own_path(it, &backup.cluster)).collect()
-            }
-            Err(BackupError::Negative(_)) if manifest::is_damaged(target, &entry).await? => {
-                possible_objects(target, &entry, &owner).await?
-            }
-            Err(error) => return Err(error),
+pub fn delete<'a>(target: &'a Target, name: &'a str) -> LocalBoxFuture<'a, Result<Deleted>> {
+    Box::pin(async move {
+        // Nothing is written to a location that lacks the backup.
+        manifest::find_entry(target, name).await?;
+        // With a wrong key every manifest looks damaged. The marker or an intact manifest proves the key.
+        let listing = Catalog::default().read(target).await?;
+        let owner = match marker::read(target).await? {
+            Some(owner) => owner,
+            None => match listing.backups.last() {
+                Some(backup) => backup.cluster.clone(),
+                None => listing.newest()?.cluster.clone(),
+            },
         };
-        lock.check().await?;
-        let (files, warning) = retention::discard(target, &owner, &entry, objects).await?;
-        Ok(Deleted { files, warning })
+        let lock = Lock::take(target).await?;
+        lock.hold(async {
+            let entry = manifest::find_entry(target, name).await?;
+            let objects = match manifest::load(target, &entry).await {
+                Ok(backup) => {
+                    let objects = backup.files().map(|file| file.object.clone());
+                    objects.filter(|it| retention::is_own_path(it, &backup.cluster)).collect()
+                }
+                Err(BackupError::Negative(_)) if manifest::is_damaged(target, &entry).await? => {
+                    possible_objects(target, &entry, &owner).await?
+                }
+                Err(error) => return Err(error),
+            };
+            lock.check().await?;
+            let (files, warning) = retention::discard(target, &owner, &entry, objects).await?;
+            Ok(Deleted { files, warning })
+        })
+        .await
     })
-    .await
 }
 
 /// The objects that a damaged manifest may have named: those with exactly the paths that a backup generates.

@@ -179,6 +179,16 @@ impl LoadJob {
         dir: &Path,
         open: impl FnOnce() -> Result<(Target, Connector)>,
     ) {
+        self.run_boxed(runtime, dir, Box::new(open));
+    }
+
+    /// Not generic, so the caller's crate does not compile a second restore.
+    fn run_boxed(
+        self,
+        runtime: Runtime,
+        dir: &Path,
+        open: Box<dyn FnOnce() -> Result<(Target, Connector)> + '_>,
+    ) {
         let mut memory = None;
         let outcome = runtime.block_on(LocalSet::new().run_until(async {
             let silence = || self.orders.borrow().received.elapsed();

@@ -10,6 +10,7 @@ use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_node::commands::{JOURNAL_DIR, UserSet, is_file_of_backup};
 use flate2::read::GzDecoder;
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::bad_ranges::BadRanges;
@@ -362,12 +363,14 @@ pub(super) async fn list_archive(target: &Target) -> Result<Vec<Entry>> {
 }
 
 /// Reads a backup's document.
-pub async fn load(target: &Target, entry: &Entry) -> Result<Backup> {
-    load_supported(target, entry).await?.ok_or_else(|| {
+pub fn load<'a>(target: &'a Target, entry: &'a Entry) -> BoxFuture<'a, Result<Backup>> {
+    Box::pin(async move {
+        load_supported(target, entry).await?.ok_or_else(|| {
         BackupError::Negative(format!(
             "the backup {} was created by a newer release of Annulus; restore it with that release",
             entry.name
         ))
+    })
     })
 }
 

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{Catalog, Listing};
@@ -132,29 +133,35 @@ pub(super) async fn claim(target: &Target, cluster: &ClusterInfo, catalog: &Cata
 }
 
 /// Gives the target to the cluster that `connector` reaches. No backup is changed.
-pub async fn transfer(connector: &Connector, target: &Target) -> Result<Transfer> {
-    let (info, catalog) = (ClusterInfo::fetch(connector).await?, Catalog::default());
-    refuse_data_directory(target)?;
-    let (cluster, listing) = (info.id.clone(), catalog.read(target).await?);
-    let is_rebuilt = is_rebuilt(target, &info, &listing).await?;
-    let lost_until_us = listing.of_cluster(&cluster).map(|it| it.begun_us.saturating_add(1)).max();
-    let since_us = lost_until_us.filter(|_| is_rebuilt).map_or(0, |it| it.max(info.now_us()));
-    let previous = match read(target).await {
-        Ok(Some(owner)) if owner == cluster && !is_rebuilt => {
-            return Ok(Transfer { cluster, previous: Some(owner) });
-        }
-        Ok(Some(owner)) => Some(owner),
-        Ok(None) => earlier_writers(target, &catalog).await.map(|_| None)?,
-        // A readable backup shows that the key is right and the marker is damaged.
-        Err(damage @ BackupError::Negative(_)) => match listing.backups.is_empty() {
-            true => return Err(damage),
-            false => None,
-        },
-        Err(error) => return Err(error),
-    };
-    // The previous owner must not be in the middle of a backup.
-    Lock::take(target).await?.hold(target.put(PATH, encode(&cluster, since_us))).await?;
-    Ok(Transfer { cluster, previous })
+pub fn transfer<'a>(
+    connector: &'a Connector,
+    target: &'a Target,
+) -> LocalBoxFuture<'a, Result<Transfer>> {
+    Box::pin(async move {
+        let (info, catalog) = (ClusterInfo::fetch(connector).await?, Catalog::default());
+        refuse_data_directory(target)?;
+        let (cluster, listing) = (info.id.clone(), catalog.read(target).await?);
+        let is_rebuilt = is_rebuilt(target, &info, &listing).await?;
+        let lost_until_us =
+            listing.of_cluster(&cluster).map(|it| it.begun_us.saturating_add(1)).max();
+        let since_us = lost_until_us.filter(|_| is_rebuilt).map_or(0, |it| it.max(info.now_us()));
+        let previous = match read(target).await {
+            Ok(Some(owner)) if owner == cluster && !is_rebuilt => {
+                return Ok(Transfer { cluster, previous: Some(owner) });
+            }
+            Ok(Some(owner)) => Some(owner),
+            Ok(None) => earlier_writers(target, &catalog).await.map(|_| None)?,
+            // A readable backup shows that the key is right and the marker is damaged.
+            Err(damage @ BackupError::Negative(_)) => match listing.backups.is_empty() {
+                true => return Err(damage),
+                false => None,
+            },
+            Err(error) => return Err(error),
+        };
+        // The previous owner must not be in the middle of a backup.
+        Lock::take(target).await?.hold(target.put(PATH, encode(&cluster, since_us))).await?;
+        Ok(Transfer { cluster, previous })
+    })
 }
 
 fn encode(cluster: &str, since_us: u64) -> Vec<u8> {

@@ -9,6 +9,7 @@ mod legacy;
 use std::collections::BTreeMap;
 
 use annulus_engine::model::Timestamp;
+use futures_util::future::LocalBoxFuture;
 
 use super::catalog::{self, Catalog, Summary};
 use super::chain::{self, Chain};
@@ -133,21 +134,29 @@ impl From<BackupError> for UnusableBackup {
 }
 
 /// Plans a restore.
-pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
-    for (index, (name, new_name)) in options.namespaces.iter().enumerate() {
-        if options.namespaces[..index].iter().any(|(other, new)| other == name || new == new_name) {
-            return Err(BackupError::Usage(format!(
-                "--ns {name}={new_name}: each namespace can be named once"
-            )));
+pub fn plan<'a>(
+    target: &'a Target,
+    options: &'a RestoreOptions,
+) -> LocalBoxFuture<'a, Result<Plan>> {
+    Box::pin(async move {
+        for (index, (name, new_name)) in options.namespaces.iter().enumerate() {
+            if options.namespaces[..index]
+                .iter()
+                .any(|(other, new)| other == name || new == new_name)
+            {
+                return Err(BackupError::Usage(format!(
+                    "--ns {name}={new_name}: each namespace can be named once"
+                )));
+            }
         }
-    }
-    let plan = if let (Point::Time(time_us), None) = (options.point, &options.backup) {
-        plan_any_cluster(target, options, time_us).await?
-    } else {
-        let backup = catalog::find(target, options.backup.as_deref()).await?;
-        plan_found(target, backup, None, options).await?
-    };
-    Ok(plan_around_damage(target, &plan, options).await?.unwrap_or(plan))
+        let plan = if let (Point::Time(time_us), None) = (options.point, &options.backup) {
+            plan_any_cluster(target, options, time_us).await?
+        } else {
+            let backup = catalog::find(target, options.backup.as_deref()).await?;
+            plan_found(target, backup, None, options).await?
+        };
+        Ok(plan_around_damage(target, &plan, options).await?.unwrap_or(plan))
+    })
 }
 
 /// If the plan begins with a damaged backup: a plan for the same state from an exact one, whose archive has the writes.
@@ -210,37 +219,42 @@ fn follows_in_ms(time_us: u64, backup: &Backup) -> bool {
 
 /// Plans a restore into the cluster that `connector` reaches. If that cluster has archived more than the target
 /// contains, the latest state is refused.
-pub(super) async fn plan_for(
-    connector: &Connector,
-    target: &Target,
-    options: &RestoreOptions,
-) -> Result<Plan> {
-    // The nodes are asked first, so that they are never ahead of a complete target. If they cannot be reached, the
-    // restore reports that.
-    let cluster = match options.point {
-        Point::Latest => ClusterInfo::fetch(connector).await.ok(),
-        Point::Backup | Point::Time(_) => None,
-    };
-    let plan = plan(target, options).await?;
-    if options.backup.is_none() && !matches!(options.point, Point::Time(_)) {
-        check_losses(target, &plan.backup, options).await?;
-    }
-    let (Some(cluster), Writes::Journals(chain, _), Some(base), false) =
-        (cluster, &plan.writes, &plan.backup.interval, plan.ends_at_gap)
-    else {
-        return Ok(plan);
-    };
-    let was_stored = |next: &Position| {
-        cluster.archived.iter().any(|it| it.series == next.series && it.sequence >= next.sequence)
-    };
-    if !chain.next_positions(base).iter().any(was_stored) {
-        return Ok(plan);
-    }
-    let advice = plan.advice();
-    Err(BackupError::Negative(format!(
-        "cannot restore the latest state: the newest files of the archive are missing. The cluster has archived \
+pub(super) fn plan_for<'a>(
+    connector: &'a Connector,
+    target: &'a Target,
+    options: &'a RestoreOptions,
+) -> LocalBoxFuture<'a, Result<Plan>> {
+    Box::pin(async move {
+        // The nodes are asked first, so that they are never ahead of a complete target. If they cannot be reached, the
+        // restore reports that.
+        let cluster = match options.point {
+            Point::Latest => ClusterInfo::fetch(connector).await.ok(),
+            Point::Backup | Point::Time(_) => None,
+        };
+        let plan = plan(target, options).await?;
+        if options.backup.is_none() && !matches!(options.point, Point::Time(_)) {
+            check_losses(target, &plan.backup, options).await?;
+        }
+        let (Some(cluster), Writes::Journals(chain, _), Some(base), false) =
+            (cluster, &plan.writes, &plan.backup.interval, plan.ends_at_gap)
+        else {
+            return Ok(plan);
+        };
+        let was_stored = |next: &Position| {
+            cluster
+                .archived
+                .iter()
+                .any(|it| it.series == next.series && it.sequence >= next.sequence)
+        };
+        if !chain.next_positions(base).iter().any(was_stored) {
+            return Ok(plan);
+        }
+        let advice = plan.advice();
+        Err(BackupError::Negative(format!(
+            "cannot restore the latest state: the newest files of the archive are missing. The cluster has archived \
          more than {target} contains. The last state in this target is restored with {advice}"
-    )))
+        )))
+    })
 }
 
 /// Refuses to add archived writes to a backup that is incomplete for one of the wanted namespaces.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use annulus_engine::model::WallMicros;
 use annulus_node::commands::BackupDetails;
+use futures_util::future::LocalBoxFuture;
 use indicatif::ProgressBar;
 
 use super::archive::GapEnd;
@@ -86,61 +87,70 @@ impl Plan {
     ///
     /// # Errors
     /// Also while the newest backup is incomplete. Until the next one is due, only a complete one is attempted.
-    pub async fn back_up_if_due(&self, report: &mut dyn FnMut(Event)) -> Result<Duration> {
-        let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
-        marker::check(&self.target, &cluster, &self.catalog).await?;
-        let listing = self.catalog.read(&self.target).await?;
-        let newest = listing.of_cluster(&cluster.id).next_back();
-        let complete = listing.of_cluster(&cluster.id).rfind(|it| it.is_exact());
-        report(Event::Newest(complete.map(|backup| WallMicros(backup.begun_us))));
-        let difference = self.compare(&cluster, &listing).err();
-        let is_in_doubt = newest.is_none() || difference.is_some();
-        let recheck = |due: Duration| if is_in_doubt { due.min(REFUSED_PAUSE) } else { due };
-        report(Event::Compared(difference));
-        // After a gap in the archive, nothing later can be restored without a new backup.
-        let unbroken_from = self.unbroken_from.as_ref().and_then(|it| it.borrow().clone());
-        let is_continued =
-            |backup: &&Summary| unbroken_from.as_ref().is_none_or(|it| it.precedes(backup));
-        let age = newest.filter(is_continued).and_then(|it| age(it, &cluster));
-        let mut options = self.options.clone();
-        options.was_owned = self.catalog.was_owned.get();
-        let recent = newest.zip(age.filter(|age| *age < self.every));
-        let recent = recent.filter(|_| !self.may_replace_damaged(&cluster, &listing));
-        match recent {
-            Some((newest, age)) if newest.is_complete() => return Ok(recheck(self.every - age)),
-            Some(_) => options.required = Required::AllNamespaces,
-            None => {}
-        }
-        if !self.is_responsible(&cluster)? {
-            report(Event::Deferred);
-            return Ok(recheck(self.every));
-        }
-        let created = create(&self.connector, &self.target, &options, &ProgressBar::hidden()).await;
-        // An operator is making the backup, or the node that stood in for this one. Its age reveals one that never ends.
-        if self.connector.session.was_target_busy.take() && self.own.is_some() {
-            self.connector.session.notice("waiting for another backup that is in progress");
-            report(Event::Deferred);
-            return Ok(self.every.min(REFUSED_PAUSE));
-        }
-        let summary = created.map_err(|error| match recent {
-            Some((newest, _)) => error.with_advice(&format!(
-                "the backup {} is complete for all namespaces except `{}`",
-                newest.entry.name,
-                newest.incomplete.join("`, `")
-            )),
-            None => error,
-        })?;
-        if let Some(error) = summary.backup.incomplete_error() {
+    pub fn back_up_if_due<'a>(
+        &'a self,
+        report: &'a mut dyn FnMut(Event),
+    ) -> LocalBoxFuture<'a, Result<Duration>> {
+        Box::pin(async move {
+            let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
+            marker::check(&self.target, &cluster, &self.catalog).await?;
+            let listing = self.catalog.read(&self.target).await?;
+            let newest = listing.of_cluster(&cluster.id).next_back();
+            let complete = listing.of_cluster(&cluster.id).rfind(|it| it.is_exact());
+            report(Event::Newest(complete.map(|backup| WallMicros(backup.begun_us))));
+            let difference = self.compare(&cluster, &listing).err();
+            let is_in_doubt = newest.is_none() || difference.is_some();
+            let recheck = |due: Duration| if is_in_doubt { due.min(REFUSED_PAUSE) } else { due };
+            report(Event::Compared(difference));
+            // After a gap in the archive, nothing later can be restored without a new backup.
+            let unbroken_from = self.unbroken_from.as_ref().and_then(|it| it.borrow().clone());
+            let is_continued =
+                |backup: &&Summary| unbroken_from.as_ref().is_none_or(|it| it.precedes(backup));
+            let age = newest.filter(is_continued).and_then(|it| age(it, &cluster));
+            let mut options = self.options.clone();
+            options.was_owned = self.catalog.was_owned.get();
+            let recent = newest.zip(age.filter(|age| *age < self.every));
+            let recent = recent.filter(|_| !self.may_replace_damaged(&cluster, &listing));
+            match recent {
+                Some((newest, age)) if newest.is_complete() => {
+                    return Ok(recheck(self.every - age));
+                }
+                Some(_) => options.required = Required::AllNamespaces,
+                None => {}
+            }
+            if !self.is_responsible(&cluster)? {
+                report(Event::Deferred);
+                return Ok(recheck(self.every));
+            }
+            let created =
+                create(&self.connector, &self.target, &options, &ProgressBar::hidden()).await;
+            // An operator is making the backup, or the node that stood in for this one. Its age reveals one that never ends.
+            if self.connector.session.was_target_busy.take() && self.own.is_some() {
+                self.connector.session.notice("waiting for another backup that is in progress");
+                report(Event::Deferred);
+                return Ok(self.every.min(REFUSED_PAUSE));
+            }
+            let summary = created.map_err(|error| match recent {
+                Some((newest, _)) => error.with_advice(&format!(
+                    "the backup {} is complete for all namespaces except `{}`",
+                    newest.entry.name,
+                    newest.incomplete.join("`, `")
+                )),
+                None => error,
+            })?;
+            if let Some(error) = summary.backup.incomplete_error() {
+                report(Event::Made(Box::new(summary)));
+                return Err(error);
+            }
+            if summary.backup.damaged_namespaces.is_empty() {
+                report(Event::Newest(summary.backup.begun_us.map(WallMicros)));
+            }
             report(Event::Made(Box::new(summary)));
-            return Err(error);
-        }
-        if summary.backup.damaged_namespaces.is_empty() {
-            report(Event::Newest(summary.backup.begun_us.map(WallMicros)));
-        }
-        report(Event::Made(Box::new(summary)));
-        // The archive may not continue this backup if it has had a gap in the meantime.
-        let had_gap = self.unbroken_from.as_ref().is_some_and(|it| *it.borrow() != unbroken_from);
-        Ok(if had_gap { Duration::ZERO } else { recheck(self.every) })
+            // The archive may not continue this backup if it has had a gap in the meantime.
+            let had_gap =
+                self.unbroken_from.as_ref().is_some_and(|it| *it.borrow() != unbroken_from);
+            Ok(if had_gap { Duration::ZERO } else { recheck(self.every) })
+        })
     }
 
     /// Whether the newest backup is damaged, and the nodes seem to have recovered since.
@@ -155,41 +165,45 @@ impl Plan {
     }
 
     /// Adds the latest writes to the archive, if there shall be one and it is this process's turn.
-    pub async fn archive(&self) -> Result<Archiver> {
-        let Some(unbroken_from) = &self.unbroken_from else { return Ok(Archiver::Other) };
-        let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
-        if !self.is_responsible(&cluster)? {
-            unbroken_from.take();
-            self.connector.session.incomplete_since.take();
-            self.catalog.users.forget();
-            self.connector.session.forget(Leases::Archive);
-            return Ok(Archiver::Other);
-        }
-        marker::claim(&self.target, &cluster, &self.catalog).await.inspect_err(|_| {
-            // The previous archiver no longer renews the journals.
-            cluster.archived.iter().for_each(|it| self.connector.session.lease(&it.series));
-        })?;
-        let users = match self.options.users {
-            true => self.record_users(&cluster).await,
-            false => Ok(()),
-        };
-        let step = archive::step(&self.connector, &self.target, &cluster, self.options.rate);
-        let stepped = self.connector.session.unless_stopped(step).await;
-        // While the archive fails, a further backup would not be continued either.
-        unbroken_from.replace(stepped.clone().ok());
-        stepped.and(users).map(|()| Archiver::ThisProcess)
+    pub fn archive(&self) -> LocalBoxFuture<'_, Result<Archiver>> {
+        Box::pin(async move {
+            let Some(unbroken_from) = &self.unbroken_from else { return Ok(Archiver::Other) };
+            let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
+            if !self.is_responsible(&cluster)? {
+                unbroken_from.take();
+                self.connector.session.incomplete_since.take();
+                self.catalog.users.forget();
+                self.connector.session.forget(Leases::Archive);
+                return Ok(Archiver::Other);
+            }
+            marker::claim(&self.target, &cluster, &self.catalog).await.inspect_err(|_| {
+                // The previous archiver no longer renews the journals.
+                cluster.archived.iter().for_each(|it| self.connector.session.lease(&it.series));
+            })?;
+            let users = match self.options.users {
+                true => self.record_users(&cluster).await,
+                false => Ok(()),
+            };
+            let step = archive::step(&self.connector, &self.target, &cluster, self.options.rate);
+            let stepped = self.connector.session.unless_stopped(step).await;
+            // While the archive fails, a further backup would not be continued either.
+            unbroken_from.replace(stepped.clone().ok());
+            stepped.and(users).map(|()| Archiver::ThisProcess)
+        })
     }
 
     /// Checks that this process reaches the cluster, and can write to the target. A new target stays unchanged.
-    pub async fn probe(&self) -> Result<()> {
-        let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
-        if marker::check(&self.target, &cluster, &self.catalog).await? {
-            let path = proof_path(self.own.unwrap_or(0).into());
-            self.target.put(&path, cluster.id.into()).await?;
-            // Only retention needs to delete.
-            let _ = self.target.delete(&path).await;
-        }
-        Ok(())
+    pub fn probe(&self) -> LocalBoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
+            if marker::check(&self.target, &cluster, &self.catalog).await? {
+                let path = proof_path(self.own.unwrap_or(0).into());
+                self.target.put(&path, cluster.id.into()).await?;
+                // Only retention needs to delete.
+                let _ = self.target.delete(&path).await;
+            }
+            Ok(())
+        })
     }
 
     async fn record_users(&self, cluster: &ClusterInfo) -> Result<()> {

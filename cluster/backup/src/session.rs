@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use annulus_node::commands::{BackupOf, Command, JournalStep};
+use futures_util::future::LocalBoxFuture;
 use futures_util::future::{Either, join_all, select};
 use serde_json::Value;
 
@@ -167,35 +168,44 @@ impl Session {
 pub async fn keep_leases(connector: impl Fn() -> Option<Connector>) {
     loop {
         tokio::time::sleep(RENEWAL_INTERVAL).await;
-        let Some(connector) = connector() else { continue };
+        if let Some(connector) = connector() {
+            renew_leases(connector).await;
+        }
+    }
+}
+
+fn renew_leases(connector: Connector) -> LocalBoxFuture<'static, ()> {
+    Box::pin(async move {
         let names = connector.session.leases.borrow().clone();
         if names.is_empty() {
-            continue;
+            return;
         }
         // The work that holds a lease reports nodes that cannot be reached.
-        let Ok(reached) = reach(&connector).await else { continue };
+        let Ok(reached) = reach(&connector).await else { return };
         let all = reached.nodes.iter().flat_map(|node| names.iter().map(move |name| (node, name)));
         join_all(
             all.map(|(node, name)| node.step::<Value>(name, JournalStep::Renew, REPLY_TIMEOUT)),
         )
         .await;
-    }
+    })
 }
 
 /// Makes the nodes stop recording and delete their files. Those that cannot be reached do so when
 /// the lease ends.
-pub async fn release(connector: &Connector, which: Leases) {
-    let names = connector.session.forget(which);
-    if names.is_empty() {
-        return;
-    }
-    let Ok(rows) = super::nodes::rows(connector).await else { return };
-    join_all(rows.into_iter().map(async |row| {
-        let Some(node) = super::nodes::Node::of_row(connector, row).await else { return };
-        for name in &names {
-            let command = Command::BackupDrop(BackupOf { node: node.id, name: name.clone() });
-            let _ = node.call::<Value>(&command, REPLY_TIMEOUT).await;
+pub fn release(connector: &Connector, which: Leases) -> LocalBoxFuture<'_, ()> {
+    Box::pin(async move {
+        let names = connector.session.forget(which);
+        if names.is_empty() {
+            return;
         }
-    }))
-    .await;
+        let Ok(rows) = super::nodes::rows(connector).await else { return };
+        join_all(rows.into_iter().map(async |row| {
+            let Some(node) = super::nodes::Node::of_row(connector, row).await else { return };
+            for name in &names {
+                let command = Command::BackupDrop(BackupOf { node: node.id, name: name.clone() });
+                let _ = node.call::<Value>(&command, REPLY_TIMEOUT).await;
+            }
+        }))
+        .await;
+    })
 }

@@ -23,6 +23,7 @@ use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_node::commands::JOURNAL_DIR;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use futures_util::future::{BoxFuture, LocalBoxFuture};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::coverage::MissingShards;
@@ -65,57 +66,62 @@ impl StoppedNode {
 
     /// Stores the journals that the archive lacks. Returns false if the target's archive is not this series, which
     /// also keeps a node from writing to the target of another cluster.
-    pub async fn store(&self, target: &Target) -> Result<bool> {
-        let present = || self.shards.iter().flatten().map(|(_, suspended)| suspended);
-        let latest = |of: fn(&Suspended) -> u64| present().map(of).max().unwrap_or(0);
-        let (moment, wall_us) = (latest(|it| it.moment), latest(|it| it.open.report.ended_us));
-        let next = heads::next_position(target, &self.cluster, wall_us).await?;
-        let Some(next) = next.filter(|next| next.series == self.series) else { return Ok(false) };
-        let mut document = new_stop(&self.cluster, self.node, moment);
-        let (mut reports, mut first) = (Vec::new(), 0);
-        let mut missing_shards = MissingShards::default();
-        for (shard, suspended) in (0..).zip(&self.shards) {
-            let Some((_, suspended)) = suspended else {
-                missing_shards.insert(self.node, shard, self.shards.len());
-                continue;
+    pub fn store<'a>(&'a self, target: &'a Target) -> LocalBoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let present = || self.shards.iter().flatten().map(|(_, suspended)| suspended);
+            let latest = |of: fn(&Suspended) -> u64| present().map(of).max().unwrap_or(0);
+            let (moment, wall_us) = (latest(|it| it.moment), latest(|it| it.open.report.ended_us));
+            let next = heads::next_position(target, &self.cluster, wall_us).await?;
+            let Some(next) = next.filter(|next| next.series == self.series) else {
+                return Ok(false);
             };
-            let ended = suspended.ended.iter().filter(|it| it.sequence >= next.sequence);
-            let mut report = suspended.open.report.clone();
-            ended.clone().rev().for_each(|it| report.prepend(it.report.clone()));
-            reports.push(report);
-            first = first.max(ended.clone().next().unwrap_or(&suspended.open).sequence);
-            for journal in ended.chain([&suspended.open]).filter(|it| !it.files.is_empty()) {
-                let describe = |(name, size): &(String, u64)| StoredFile {
-                    name: format!("{JOURNAL_DIR}/{name}"),
-                    object: format!("tails/stop-{}/{name}.gz", document.name),
-                    size: *size,
-                    ..StoredFile::default()
+            let mut document = new_stop(&self.cluster, self.node, moment);
+            let (mut reports, mut first) = (Vec::new(), 0);
+            let mut missing_shards = MissingShards::default();
+            for (shard, suspended) in (0..).zip(&self.shards) {
+                let Some((_, suspended)) = suspended else {
+                    missing_shards.insert(self.node, shard, self.shards.len());
+                    continue;
                 };
-                let files = journal.files.iter().map(describe).collect();
-                let (created, began_us) = (suspended.created_us, journal.report.began_us);
-                document.shards.push(StoredShard {
-                    node: self.node,
-                    shard,
-                    created,
-                    began_us,
-                    files,
-                });
+                let ended = suspended.ended.iter().filter(|it| it.sequence >= next.sequence);
+                let mut report = suspended.open.report.clone();
+                ended.clone().rev().for_each(|it| report.prepend(it.report.clone()));
+                reports.push(report);
+                first = first.max(ended.clone().next().unwrap_or(&suspended.open).sequence);
+                for journal in ended.chain([&suspended.open]).filter(|it| !it.files.is_empty()) {
+                    let describe = |(name, size): &(String, u64)| StoredFile {
+                        name: format!("{JOURNAL_DIR}/{name}"),
+                        object: format!("tails/stop-{}/{name}.gz", document.name),
+                        size: *size,
+                        ..StoredFile::default()
+                    };
+                    let files = journal.files.iter().map(describe).collect();
+                    let (created, began_us) = (suspended.created_us, journal.report.began_us);
+                    document.shards.push(StoredShard {
+                        node: self.node,
+                        shard,
+                        created,
+                        began_us,
+                        files,
+                    });
+                }
             }
-        }
-        let files = document
-            .shards
-            .iter_mut()
-            .flat_map(|it| std::iter::repeat(it.shard).zip(&mut it.files));
-        let uploads = stream::iter(files).map(|(shard, file)| self.upload(target, shard, file));
-        uploads.buffer_unordered(UPLOADS_MAX).try_collect::<()>().await?;
+            let files = document
+                .shards
+                .iter_mut()
+                .flat_map(|it| std::iter::repeat(it.shard).zip(&mut it.files));
+            let uploads = stream::iter(files).map(|(shard, file)| self.upload(target, shard, file));
+            uploads.buffer_unordered(UPLOADS_MAX).try_collect::<()>().await?;
 
-        let report = NodeReport::new(self.node, Rotated { moment, wall_us, age_us: 0 }, reports);
-        let position = Position::new(next.series, latest(|it| it.open.sequence));
-        let (instances, own) =
-            ([(self.node, self.instance)].into(), Interval::new(position, &[report], 0));
-        document.set_interval(Interval { first, missing_shards, instances, ..own });
-        heads::store(target, STOPS, &format!("stop-n{}", self.node), &document).await?;
-        Ok(true)
+            let report =
+                NodeReport::new(self.node, Rotated { moment, wall_us, age_us: 0 }, reports);
+            let position = Position::new(next.series, latest(|it| it.open.sequence));
+            let (instances, own) =
+                ([(self.node, self.instance)].into(), Interval::new(position, &[report], 0));
+            document.set_interval(Interval { first, missing_shards, instances, ..own });
+            heads::store(target, STOPS, &format!("stop-n{}", self.node), &document).await?;
+            Ok(true)
+        })
     }
 
     /// Copies a file, and fills in its checksum.
@@ -142,17 +148,19 @@ impl StoppedNode {
 /// Stores the stop of a node that has no journal, if the target has an archive of its cluster. The caller has checked
 /// that the target belongs to that cluster.
 #[doc(hidden)]
-pub async fn store_without_journal(
+pub fn store_without_journal(
     target: &Target,
     cluster: u128,
     node: u32,
     now: WallMicros,
-) -> Result<()> {
-    let cluster = format!("{cluster:032x}");
-    if heads::next_position(target, &cluster, now.0).await?.is_none() {
-        return Ok(());
-    }
-    new_stop(&cluster, node, Timestamp::new(now, 0).0).store(target, STOPS).await
+) -> BoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        let cluster = format!("{cluster:032x}");
+        if heads::next_position(target, &cluster, now.0).await?.is_none() {
+            return Ok(());
+        }
+        new_stop(&cluster, node, Timestamp::new(now, 0).0).store(target, STOPS).await
+    })
 }
 
 fn new_stop(cluster: &str, node: u32, moment: u64) -> Backup {

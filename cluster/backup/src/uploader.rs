@@ -213,7 +213,7 @@ fn dispatch(
     request: Request,
     current: &Rc<RefCell<Option<Rc<Series>>>>,
     session: &Rc<Session>,
-    open: &impl Fn() -> Result<Target>,
+    open: &dyn Fn() -> Result<Target>,
 ) {
     let named = |name: &str| current.borrow().clone().filter(|series| series.name == name);
     match request {

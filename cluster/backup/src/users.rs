@@ -14,6 +14,7 @@ use annulus_net::client::{Client, Error};
 use annulus_net::wire::Status;
 use annulus_node::commands::{AdminCommand, UserSet, UsersImported};
 use annulus_node::metadata::users::{Rights, User, cluster_right, right};
+use futures_util::future::LocalBoxFuture;
 use serde::de::DeserializeOwned;
 
 use super::catalog::Catalog;
@@ -77,100 +78,110 @@ pub struct UserConflict {
 impl UserRestore {
     /// Checks that the backup contains users, and that the cluster would accept users from this client. With
     /// `time_us`, the users are those of that time in the archive.
-    pub async fn prepare(
-        connector: &Connector,
-        target: &Target,
-        backup: &Backup,
+    pub fn prepare<'a>(
+        connector: &'a Connector,
+        target: &'a Target,
+        backup: &'a Backup,
         time_us: Option<u64>,
-        renames: &[(String, String)],
-    ) -> Result<UserRestore> {
-        let earlier = match backup.users {
-            Some(_) => None,
-            None => Some(earlier_with_users(target, backup, time_us).await?),
-        };
-        let backup = earlier.as_ref().unwrap_or(backup);
-        let name = &backup.name;
-        let mut set = backup.users.clone().expect("it was chosen for its users");
-        let damaged =
-            |error| BackupError::Negative(format!("the backup {name} is damaged: {error}"));
-        let mut warning = None;
-        if let Some(time_us) = time_us {
-            let found = user_history::at(target, backup, time_us).await?;
-            if found.then.is_none() && time_us > backup.wall().0 {
-                warning = Some(format!(
-                    "the archive has not recorded the users, so they are those of the backup {name}. Users and secrets \
+        renames: &'a [(String, String)],
+    ) -> LocalBoxFuture<'a, Result<UserRestore>> {
+        Box::pin(async move {
+            let earlier = match backup.users {
+                Some(_) => None,
+                None => Some(earlier_with_users(target, backup, time_us).await?),
+            };
+            let backup = earlier.as_ref().unwrap_or(backup);
+            let name = &backup.name;
+            let mut set = backup.users.clone().expect("it was chosen for its users");
+            let damaged =
+                |error| BackupError::Negative(format!("the backup {name} is damaged: {error}"));
+            let mut warning = None;
+            if let Some(time_us) = time_us {
+                let found = user_history::at(target, backup, time_us).await?;
+                if found.then.is_none() && time_us > backup.wall().0 {
+                    warning = Some(format!(
+                        "the archive has not recorded the users, so they are those of the backup {name}. Users and secrets \
                      that were removed since then are valid again; check `annulus user list`"
-                ));
-            }
-            set = found.then.unwrap_or(set);
-            if let Some(newest) = found.newest {
-                let names =
-                    revoked(&set.users().map_err(damaged)?, &newest.users().map_err(damaged)?);
-                warning = warning.or((!names.is_empty()).then(|| {
+                    ));
+                }
+                set = found.then.unwrap_or(set);
+                if let Some(newest) = found.newest {
+                    let names =
+                        revoked(&set.users().map_err(damaged)?, &newest.users().map_err(damaged)?);
+                    warning = warning.or((!names.is_empty()).then(|| {
                     format!(
                         "these users were dropped or lost a secret after the restored time, and that secret is valid \
                          again: {}. Remove it with `annulus user drop` or `annulus user rotate`",
                         names.join(", ")
                     )
                 }));
+                }
             }
-        }
-        if earlier.is_some() {
-            warning.get_or_insert_with(|| {
+            if earlier.is_some() {
+                warning.get_or_insert_with(|| {
                 format!(
                     "the restored backup has no users, so they are those of the earlier backup {name}. Later \
                      changes are missing unless they were archived with `backup-users`, so removed secrets and \
                      permissions may be valid again; check `annulus user list`"
                 )
             });
-        }
-        let users = set.users().map_err(damaged)?;
-        let client = connector.connect(None).await?;
-        send::<UsersImported>(&client, &AdminCommand::UserImport(UserSet::default())).await?;
-        Ok(UserRestore { set, users, renames: renames.to_vec(), warning })
+            }
+            let users = set.users().map_err(damaged)?;
+            let client = connector.connect(None).await?;
+            send::<UsersImported>(&client, &AdminCommand::UserImport(UserSet::default())).await?;
+            Ok(UserRestore { set, users, renames: renames.to_vec(), warning })
+        })
     }
 
     /// Adds the users. `restored` lists the restored namespaces by their names in the cluster.
-    pub async fn apply(self, connector: &Connector, restored: &[String]) -> Result<RestoredUsers> {
-        let (mut namespaces, mut omitted_namespaces) = (BTreeMap::new(), Vec::new());
-        for (id, name) in &self.set.namespaces {
-            let renamed = self.renames.iter().find(|(old, _)| old == name).map(|(_, new)| new);
-            match renamed.or(self.renames.is_empty().then_some(name)) {
-                Some(new) if restored.contains(new) => drop(namespaces.insert(*id, new.clone())),
-                _ => omitted_namespaces.push(name.clone()),
+    pub fn apply<'a>(
+        self,
+        connector: &'a Connector,
+        restored: &'a [String],
+    ) -> LocalBoxFuture<'a, Result<RestoredUsers>> {
+        Box::pin(async move {
+            let (mut namespaces, mut omitted_namespaces) = (BTreeMap::new(), Vec::new());
+            for (id, name) in &self.set.namespaces {
+                let renamed = self.renames.iter().find(|(old, _)| old == name).map(|(_, new)| new);
+                match renamed.or(self.renames.is_empty().then_some(name)) {
+                    Some(new) if restored.contains(new) => {
+                        drop(namespaces.insert(*id, new.clone()))
+                    }
+                    _ => omitted_namespaces.push(name.clone()),
+                }
             }
-        }
-        let wanted = UserSet { namespaces, ..self.set };
-        let client = connector.connect(None).await?;
-        let nodes = client.welcome().map(|welcome| welcome.nodes.clone()).unwrap_or_default();
-        let present: UserSet = send(&client, &AdminCommand::UserExport).await?;
-        let present_users =
-            present.users().map_err(|error| BackupError::Failed(error.to_string()))?;
-        let UsersImported { added, ca } =
-            send(&client, &AdminCommand::UserImport(wanted.clone())).await?;
-        let (mut unchanged, mut conflicts) = (Vec::new(), Vec::new());
-        let mut enables_authentication = false;
-        for user in &self.users {
-            if added.contains(&user.name) {
-                enables_authentication |= !user.is_invitation();
-                continue;
+            let wanted = UserSet { namespaces, ..self.set };
+            let client = connector.connect(None).await?;
+            let nodes = client.welcome().map(|welcome| welcome.nodes.clone()).unwrap_or_default();
+            let present: UserSet = send(&client, &AdminCommand::UserExport).await?;
+            let present_users =
+                present.users().map_err(|error| BackupError::Failed(error.to_string()))?;
+            let UsersImported { added, ca } =
+                send(&client, &AdminCommand::UserImport(wanted.clone())).await?;
+            let (mut unchanged, mut conflicts) = (Vec::new(), Vec::new());
+            let mut enables_authentication = false;
+            for user in &self.users {
+                if added.contains(&user.name) {
+                    enables_authentication |= !user.is_invitation();
+                    continue;
+                }
+                let existing = present_users.iter().find(|it| it.name == user.name);
+                match conflict(user, &wanted, existing, &present) {
+                    Some(conflict) => conflicts.push(conflict),
+                    None => unchanged.push(user.name.clone()),
+                }
             }
-            let existing = present_users.iter().find(|it| it.name == user.name);
-            match conflict(user, &wanted, existing, &present) {
-                Some(conflict) => conflicts.push(conflict),
-                None => unchanged.push(user.name.clone()),
-            }
-        }
-        Ok(RestoredUsers {
-            added,
-            unchanged,
-            conflicts,
-            omitted_namespaces,
-            is_ca_new: ca != wanted.ca,
-            ca,
-            enables_authentication: enables_authentication
-                && present_users.iter().all(User::is_invitation),
-            addresses: nodes.into_iter().map(|node| node.address).collect(),
+            Ok(RestoredUsers {
+                added,
+                unchanged,
+                conflicts,
+                omitted_namespaces,
+                is_ca_new: ca != wanted.ca,
+                ca,
+                enables_authentication: enables_authentication
+                    && present_users.iter().all(User::is_invitation),
+                addresses: nodes.into_iter().map(|node| node.address).collect(),
+            })
         })
     }
 }

@@ -5,7 +5,6 @@
 
 mod add;
 mod admin;
-mod arguments;
 mod backup;
 mod backup_check;
 mod cert;
@@ -67,6 +66,8 @@ use std::ffi::OsString;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+
+use annulus_arguments::internal as arguments;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::map::MemberState;
@@ -349,7 +350,9 @@ fn dispatch(command: Command) -> Outcome {
         Command::Backup(arguments) => backup::backup(arguments),
         Command::Restore(arguments) => restore::fill(&arguments),
         Command::Inspect(arguments) => {
-            crate::inspect::run(&arguments.path, arguments.options(), &mut output::Output::stdout())
+            let arguments::InspectArguments { verify, json, records, .. } = arguments;
+            let options = crate::inspect::Options { verify, json, records };
+            crate::inspect::run(&arguments.path, options, &mut output::Output::stdout())
                 .map(|clean| if clean { Exit::Success } else { Exit::Negative })
                 .map_err(|error| Failure::usage(error.to_string()))
         }

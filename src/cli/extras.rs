@@ -44,7 +44,7 @@ fn write(dir: &Path) -> std::io::Result<()> {
     let (manual, completions) = (dir.join("man"), dir.join("completions"));
     std::fs::create_dir_all(&manual)?;
     std::fs::create_dir_all(&completions)?;
-    let mut command = Arguments::command();
+    let mut command = super::help::definition();
     for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
         clap_complete::generate_to(shell, &mut command, "annulus", &completions)?;
     }

@@ -5,18 +5,8 @@
 use annulus_node::commands::ClusterStatus;
 use annulus_node::health::HealthState;
 
+use crate::cli::arguments::RequiredHealth;
 use crate::cli::{Exit, Failure, Outcome, backup_check};
-
-/// What `status --check` requires.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum RequiredHealth {
-    /// All nodes work. This is the default.
-    Healthy,
-    /// The cluster is healthy or degraded, so requests succeed.
-    Available,
-    /// The scheduled backups and the archive are up to date, and fail on no node.
-    Backups,
-}
 
 /// Fails unless the cluster is in the required state.
 pub(super) fn outcome(status: &ClusterStatus, required: Option<RequiredHealth>) -> Outcome {

@@ -73,9 +73,19 @@ const COMMON_OPTIONS: CommonOptions<'_> = &[
     ("restore", "backup at ns key-file addr"),
 ];
 
+/// The definition of the command line, whose help ends with the exit codes.
+pub(super) fn definition() -> clap::Command {
+    let exits = Exit::MEANINGS.map(|(exit, meaning)| format!("\n  {}  {meaning}", exit as u8));
+    Arguments::command().after_help(format!(
+        "{FIRST_EXAMPLE}\n\nExit codes:{}\n\n\
+         Run `annulus COMMAND -h` for the common options of a command, or --help for all.",
+        exits.concat()
+    ))
+}
+
 /// The parser of the command line.
 pub(super) fn parser() -> clap::Command {
-    Arguments::command().version(version::text())
+    definition().version(version::text())
 }
 
 /// Adds the short help, and lists the commands that are not hidden under the headings of [`GROUPS`].

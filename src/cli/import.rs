@@ -20,7 +20,6 @@
 
 mod artifacts;
 mod checkpoint;
-mod columns;
 mod cqlsh;
 mod error;
 mod foreign;
@@ -58,11 +57,10 @@ use encoding_rs::Encoding;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
 
-use crate::cli::arguments::{CqlshEscapes, Format, Header, ImportArguments};
+use crate::cli::arguments::{ColumnList, CqlshEscapes, Format, Header, ImportArguments};
 use crate::cli::data::ttl;
 use crate::cli::import::checkpoint::Checkpoint;
 pub(super) use crate::cli::import::checkpoint::describe;
-pub(super) use crate::cli::import::columns::ColumnList;
 use crate::cli::import::error::FileError;
 use crate::cli::import::input::{InputFile, Peeked};
 pub(super) use crate::cli::import::input::{MARK, Stdin};

@@ -20,7 +20,6 @@ use serde_json::Value;
 
 use crate::cli::arguments::PreStopArguments;
 use crate::cli::output::print_notice;
-pub(crate) use crate::cli::pre_stop::stateful_set::PodName;
 use crate::cli::pre_stop::stateful_set::{ApiError, Cause};
 use crate::cli::wait::pause;
 use crate::cli::{Exit, Failure, Outcome, drain, http, login, remote};
@@ -44,7 +43,7 @@ pub(super) fn run(arguments: &PreStopArguments) -> Outcome {
     let mut last_contact = began;
     loop {
         let is_over = began.elapsed() >= arguments.wait.0;
-        let prepared = match arguments.pod.cause() {
+        let prepared = match stateful_set::cause(&arguments.pod) {
             Ok(Cause::Shutdown) => return Ok(Exit::Success),
             Ok(Cause::Restart) => announce(arguments, node),
             Ok(Cause::ScaleDown { position }) => leave(arguments, node, position),

@@ -21,8 +21,8 @@ use serde_json::{Value, json};
 
 use crate::cli::admin::warn_of_stalled_feeds;
 use crate::cli::arguments::{
-    InviteArguments, ListArguments, PermissionArguments, Server, UserAddArguments, UserArguments,
-    UserCommand, UserDropArguments, UserRotateArguments,
+    InviteArguments, ListArguments, PermissionArguments, PermissionFlags, Server, UserAddArguments,
+    UserArguments, UserCommand, UserDropArguments, UserRotateArguments,
 };
 use crate::cli::login::are_local;
 use crate::cli::output::{
@@ -150,8 +150,9 @@ fn change_permissions(
     user: &PermissionArguments,
     command: impl FnOnce(PermissionChange) -> AdminRequest,
 ) -> Outcome {
-    let namespaces = namespace_permissions([&user.read, &user.write, &user.govern]);
-    let cluster = cluster_permissions([user.observe, user.join, user.admin]);
+    let PermissionFlags { read, write, govern, observe, join, admin } = &user.granted;
+    let namespaces = namespace_permissions([read, write, govern]);
+    let cluster = cluster_permissions([*observe, *join, *admin]);
     if namespaces.is_empty() && cluster.is_empty() {
         return Err(Failure::usage(
             "no permission given; specify at least one, for example --read default --write \
@@ -176,8 +177,9 @@ fn change_permissions(
 }
 
 fn add(user: &UserAddArguments) -> Outcome {
-    let namespaces = namespace_permissions([&user.read, &user.write, &user.govern]);
-    let cluster = cluster_permissions([user.observe, user.join, user.admin]);
+    let PermissionFlags { read, write, govern, observe, join, admin } = &user.granted;
+    let namespaces = namespace_permissions([read, write, govern]);
+    let cluster = cluster_permissions([*observe, *join, *admin]);
     if namespaces.is_empty() && cluster.is_empty() {
         let what =
             "a user needs at least one permission, for example --read default --write default";

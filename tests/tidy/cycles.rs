@@ -27,8 +27,7 @@ const KNOWN_CYCLES: &[&str] = &[
     "net/src/driver/: connection connections tcp",
     "net/src/server_connection/: deadlines replies",
     "net/wire/src/: batch changes hello operation plain range request response scan",
-    "src/cli/: admin arguments data drain handover import lines login pre_stop range remote user \
-        wait",
+    "src/cli/: admin data handover import lines login range remote user wait",
     "src/cli/import/: artifacts warnings",
 ];
 

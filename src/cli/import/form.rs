@@ -9,8 +9,8 @@ use encoding_rs::WINDOWS_1252;
 use serde::de::IgnoredAny;
 
 use crate::cli::arguments::Format;
+use crate::cli::arguments::{Column, ColumnList, names_key_and_value};
 use crate::cli::import::FormatOptions;
-use crate::cli::import::columns::{Column, ColumnList, names_key_and_value};
 use crate::cli::import::cqlsh::Recognizer;
 use crate::cli::import::error::{FileError, ForeignExport, Store, TableDefect};
 use crate::cli::import::foreign;

@@ -11,10 +11,10 @@ use std::io::{self, BufRead};
 
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 
+use crate::cli::arguments::{Column, ColumnList, names_key_and_value};
 use crate::cli::arguments::{Format, Header};
 use crate::cli::import::FormatOptions;
 use crate::cli::import::artifacts::{Artifact, ArtifactDetector};
-use crate::cli::import::columns::{Column, ColumnList, names_key_and_value};
 use crate::cli::import::cqlsh;
 use crate::cli::import::error::{FileError, TableDefect};
 use crate::cli::import::ignored_item::IgnoredItem;

@@ -7,7 +7,7 @@
 //! that is not followed.
 
 use crate::cli::arguments::Header;
-use crate::cli::import::columns::{Column, names_key_and_value};
+use crate::cli::arguments::{Column, names_key_and_value};
 use crate::cli::import::warnings::Warning;
 
 /// Number of characters of a row that a message shows.

@@ -6,9 +6,9 @@
 //! is the first column, unless the skipped header row names the second column `key`.
 
 use crate::cli::arguments::Header;
+use crate::cli::arguments::{Column, names_key_and_value};
 use crate::cli::import::FormatOptions;
 use crate::cli::import::artifacts::ArtifactDetector;
-use crate::cli::import::columns::{Column, names_key_and_value};
 use crate::cli::import::titles::{self, SampleRow, field};
 use crate::cli::import::warnings::{self, Warning};
 use crate::cli::lines::{Line, LineError, LineFormat};

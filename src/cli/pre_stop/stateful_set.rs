@@ -16,31 +16,11 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::Value;
 
+use crate::cli::arguments::PodName;
 use crate::cli::http;
 
 const ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The name of a pod of a StatefulSet: `SET-ORDINAL`.
-#[derive(Clone, Debug)]
-pub(crate) struct PodName {
-    set: String,
-    ordinal: u64,
-}
-
-#[derive(Debug, thiserror::Error)]
-#[error("expected the name of a StatefulSet's pod, such as annulus-0")]
-pub(crate) struct InvalidPodName;
-
-impl std::str::FromStr for PodName {
-    type Err = InvalidPodName;
-
-    fn from_str(text: &str) -> Result<PodName, InvalidPodName> {
-        let is_plain = text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-.".contains(&it));
-        let (set, ordinal) = text.rsplit_once('-').filter(|_| is_plain).ok_or(InvalidPodName)?;
-        Ok(PodName { set: set.to_owned(), ordinal: ordinal.parse().map_err(|_| InvalidPodName)? })
-    }
-}
 
 /// Why a pod is being stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,42 +51,36 @@ pub(super) enum ApiError {
     Response(u16),
 }
 
-impl PodName {
-    /// Finds out why this pod is being stopped.
-    pub(super) fn cause(&self) -> Result<Cause, ApiError> {
-        let variable = |name| std::env::var(name).map_err(|_| ApiError::Variable(name));
-        let host = variable("KUBERNETES_SERVICE_HOST")?;
-        let port = variable("KUBERNETES_SERVICE_PORT")?.parse().map_err(io::Error::other)?;
-        let server = address::join(&host, port);
-        let (namespace, token) = (account_file("namespace")?, account_file("token")?);
-        let path =
-            format!("/apis/apps/v1/namespaces/{}/statefulsets/{}", namespace.trim(), self.set);
-        let authorization = format!("Bearer {}", token.trim());
-        let headers = [("Host", server.as_str()), ("Authorization", &authorization)];
-        let stream = StreamOwned::new(session(host)?, http::connect(&server, TIMEOUT)?);
-        let response = http::get(stream, &path, &headers)?;
-        match response.status {
-            200 => self.cause_in(&response.body).ok_or(ApiError::Response(200)),
-            401 => Err(ApiError::Unauthorized),
-            403 => Err(ApiError::Forbidden),
-            404 => Ok(Cause::Shutdown),
-            status => Err(ApiError::Response(status)),
-        }
+/// Finds out why a pod is being stopped.
+pub(super) fn cause(pod: &PodName) -> Result<Cause, ApiError> {
+    let variable = |name| std::env::var(name).map_err(|_| ApiError::Variable(name));
+    let host = variable("KUBERNETES_SERVICE_HOST")?;
+    let port = variable("KUBERNETES_SERVICE_PORT")?.parse().map_err(io::Error::other)?;
+    let server = address::join(&host, port);
+    let (namespace, token) = (account_file("namespace")?, account_file("token")?);
+    let path = format!("/apis/apps/v1/namespaces/{}/statefulsets/{}", namespace.trim(), pod.set);
+    let authorization = format!("Bearer {}", token.trim());
+    let headers = [("Host", server.as_str()), ("Authorization", &authorization)];
+    let stream = StreamOwned::new(session(host)?, http::connect(&server, TIMEOUT)?);
+    let response = http::get(stream, &path, &headers)?;
+    match response.status {
+        200 => cause_in(pod, &response.body).ok_or(ApiError::Response(200)),
+        401 => Err(ApiError::Unauthorized),
+        403 => Err(ApiError::Forbidden),
+        404 => Ok(Cause::Shutdown),
+        status => Err(ApiError::Response(status)),
     }
+}
 
-    fn cause_in(&self, document: &str) -> Option<Cause> {
-        let set: Value = serde_json::from_str(document).ok()?;
-        let replicas = set["spec"]["replicas"].as_u64()?;
-        let position =
-            self.ordinal.checked_sub(set["spec"]["ordinals"]["start"].as_u64().unwrap_or(0));
-        Some(match position {
-            _ if replicas == 0 || !set["metadata"]["deletionTimestamp"].is_null() => {
-                Cause::Shutdown
-            }
-            Some(position) if position < replicas => Cause::Restart,
-            position => Cause::ScaleDown { position },
-        })
-    }
+fn cause_in(pod: &PodName, document: &str) -> Option<Cause> {
+    let set: Value = serde_json::from_str(document).ok()?;
+    let replicas = set["spec"]["replicas"].as_u64()?;
+    let position = pod.ordinal.checked_sub(set["spec"]["ordinals"]["start"].as_u64().unwrap_or(0));
+    Some(match position {
+        _ if replicas == 0 || !set["metadata"]["deletionTimestamp"].is_null() => Cause::Shutdown,
+        Some(position) if position < replicas => Cause::Restart,
+        position => Cause::ScaleDown { position },
+    })
 }
 
 fn account_file(name: &'static str) -> Result<String, ApiError> {
@@ -132,7 +106,7 @@ mod tests {
 
     #[test]
     fn pod_is_scaled_down_only_if_the_set_continues_without_it() {
-        let cause = |document: &str| "my-db-3".parse::<PodName>().unwrap().cause_in(document);
+        let cause = |document: &str| cause_in(&"my-db-3".parse().unwrap(), document);
         let scale_down = |position| Some(Cause::ScaleDown { position });
         for (document, expected) in [
             (r#"{"spec":{"replicas":4}}"#, Some(Cause::Restart)),

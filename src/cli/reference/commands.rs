@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use clap::{Arg, Args as _, Command, CommandFactory as _};
+use clap::{Arg, Args as _, Command};
 
 use super::{code, enumerate, help_of, sentence, table, value_name, values_of};
-use crate::cli::arguments::{Arguments, InNamespace, ListArguments, Server};
+use crate::cli::arguments::{InNamespace, ListArguments, Server};
 use crate::cli::help::GROUPS;
 use crate::config::Flags;
 
@@ -49,7 +49,8 @@ struct Entry {
 }
 
 pub(super) fn page() -> String {
-    let (mut annulus, mut bench) = (Arguments::command(), annulus_bench::cli::definition());
+    let (mut annulus, mut bench) =
+        (crate::cli::help::definition(), annulus_bench::cli::definition());
     annulus.build();
     bench.build();
     let mut sections = Vec::new();

@@ -5,104 +5,104 @@ use std::ffi::OsString;
 use annulus_node::units::{Size, Span};
 use clap::{Args, Subcommand};
 
-use crate::cli::arguments::{InNamespace, ListArguments, NameArguments, Server};
+use crate::common::{InNamespace, ListArguments, NameArguments, Server};
 
 #[derive(Debug, Args)]
-pub(crate) struct RingArguments {
+pub struct RingArguments {
     /// Show only this partition.
     #[arg(long, value_name = "P", conflicts_with = "key")]
-    pub(crate) partition: Option<u32>,
+    pub partition: Option<u32>,
     /// Show only the partition of this key.
     #[arg(long)]
-    pub(crate) key: Option<OsString>,
+    pub key: Option<OsString>,
     /// Show all partitions and columns, even if they do not fit the terminal.
     #[arg(long)]
-    pub(crate) wide: bool,
+    pub wide: bool,
     #[command(flatten)]
-    pub(crate) namespace: InNamespace,
+    pub namespace: InNamespace,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct StatsArguments {
+pub struct StatsArguments {
     /// Address of the node, instead of --addr.
     #[arg(long, value_name = "H:P")]
-    pub(crate) node: Option<String>,
+    pub node: Option<String>,
     /// Show all columns, even if the terminal is too narrow.
     #[arg(long)]
-    pub(crate) wide: bool,
+    pub wide: bool,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct StatusArguments {
+pub struct StatusArguments {
     /// Wait until all partitions have moved and all running nodes have caught up, and show the progress.
     #[arg(long)]
-    pub(crate) wait: bool,
+    pub wait: bool,
     /// Show all columns, even if the terminal is too narrow.
     #[arg(long)]
-    pub(crate) wide: bool,
+    pub wide: bool,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct RepairArguments {
+pub struct RepairArguments {
     /// Repair only the partitions of this namespace. Other namespaces may share them.
     #[arg(long, value_name = "NS", conflicts_with = "status")]
-    pub(crate) ns: Option<String>,
+    pub ns: Option<String>,
     /// Show the repair status without starting a repair.
     #[arg(long)]
-    pub(crate) status: bool,
+    pub status: bool,
     /// Also read and verify all records.
     #[arg(long, conflicts_with = "status")]
-    pub(crate) scrub: bool,
+    pub scrub: bool,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct MemberArguments {
+pub struct MemberArguments {
     /// ID of the node, as shown by `annulus status`.
-    pub(crate) node: u32,
+    pub node: u32,
     /// Wait until the node has left the cluster, and show the progress. With this option, the
     /// command can be repeated: it waits for a removal in progress, and succeeds if the node was
     /// already removed.
     #[arg(long)]
-    pub(crate) wait: bool,
+    pub wait: bool,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct DecommissionArguments {
+pub struct DecommissionArguments {
     /// Cancel the node's decommissioning. The partitions that it has handed over move back.
     #[arg(long, conflicts_with = "wait")]
-    pub(crate) cancel: bool,
+    pub cancel: bool,
     #[command(flatten)]
-    pub(crate) member: MemberArguments,
+    pub member: MemberArguments,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ReplaceArguments {
+pub struct ReplaceArguments {
     /// Host or client address of the new node, as `annulus status` shows it. The command first
     /// waits until that node has joined [default: the remaining nodes take over].
     #[arg(long, value_name = "HOST")]
-    pub(crate) with: Option<String>,
+    pub with: Option<String>,
     #[command(flatten)]
-    pub(crate) member: MemberArguments,
+    pub member: MemberArguments,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct MovesArguments {
+pub struct MovesArguments {
     #[command(subcommand)]
-    pub(crate) command: MovesCommand,
+    pub command: MovesCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum MovesCommand {
+pub enum MovesCommand {
     /// Stop moving partitions, and remove no node automatically.
     #[command(after_help = "Example:\n  annulus moves pause\n\n\
         Partitions that are being copied stay on their old replicas, and are copied again later. \
@@ -117,96 +117,96 @@ pub(crate) enum MovesCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct MovesLimitArguments {
+pub struct MovesLimitArguments {
     /// Bytes per second, or 0 for no limit.
-    pub(crate) rate: Size,
+    pub rate: Size,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct MetadataArguments {
+pub struct MetadataArguments {
     /// Keep the majority of the metadata nodes in this data centre.
     #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    pub(crate) dc: Option<String>,
+    pub dc: Option<String>,
     /// Spread the metadata nodes evenly over the data centres, as a new cluster does.
     #[arg(long, conflicts_with = "dc")]
-    pub(crate) spread: bool,
+    pub spread: bool,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct RecoverArguments {
+pub struct RecoverArguments {
     /// IDs of the lost nodes, as shown by `annulus status` [default: all nodes that are down].
     #[arg(value_name = "NODE")]
-    pub(crate) nodes: Vec<u32>,
+    pub nodes: Vec<u32>,
     /// Do not ask for confirmation. Required if stdin is not a terminal.
     #[arg(long, short)]
-    pub(crate) yes: bool,
+    pub yes: bool,
     /// Accept a recorded loss, incomplete data on a surviving node, or that linearizable keys revert
     /// while a majority of the nodes is up.
     #[arg(long)]
-    pub(crate) force: bool,
+    pub force: bool,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct WeightArguments {
+pub struct WeightArguments {
     /// ID of the node, as shown by `annulus status`.
-    pub(crate) node: u32,
+    pub node: u32,
     /// Share of the data relative to other nodes, 1 to 1000.
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1000))]
-    pub(crate) weight: u32,
+    pub weight: u32,
     /// Wait until all partitions have moved, and show the progress.
     #[arg(long)]
-    pub(crate) wait: bool,
+    pub wait: bool,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct RebalanceArguments {
+pub struct RebalanceArguments {
     /// Wait until all partitions have moved, and show the progress.
     #[arg(long)]
-    pub(crate) wait: bool,
+    pub wait: bool,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct DrainArguments {
+pub struct DrainArguments {
     /// ID of the node, as shown by `annulus status`.
-    pub(crate) node: u32,
+    pub node: u32,
     /// Planned downtime. The `replace-after` timer for automatic removal starts only after this
     /// time.
     #[arg(long = "for", value_name = "TIME", required_unless_present_any = ["check", "cancel"])]
-    pub(crate) time: Option<Span>,
+    pub time: Option<Span>,
     /// Announce the downtime, but do not stop the node.
     #[arg(long)]
-    pub(crate) keep_running: bool,
+    pub keep_running: bool,
     /// Drain the node even if a namespace or the metadata would lose its quorum.
     #[arg(long)]
-    pub(crate) force: bool,
+    pub force: bool,
     /// Change nothing. Exit with code 0 if the node can be stopped safely, and with code 1 otherwise.
     #[arg(long, conflicts_with_all = ["force", "keep_running"])]
-    pub(crate) check: bool,
+    pub check: bool,
     /// End the announced downtime of a node that was not restarted.
     #[arg(long, conflicts_with_all = ["time", "force", "keep_running", "check"])]
-    pub(crate) cancel: bool,
+    pub cancel: bool,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct SnapshotArguments {
+pub struct SnapshotArguments {
     #[command(subcommand)]
-    pub(crate) command: SnapshotCommand,
+    pub command: SnapshotCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum SnapshotCommand {
+pub enum SnapshotCommand {
     /// Create a snapshot. It consists of hard links, so it initially takes no extra space.
     #[command(after_help = "Example:\n  annulus snapshot create monday")]
     Create(SnapshotCreateArguments),
@@ -219,9 +219,9 @@ pub(crate) enum SnapshotCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct SnapshotCreateArguments {
+pub struct SnapshotCreateArguments {
     /// Name of the snapshot [default: the current time, such as 2026-01-31T12-00-00Z].
-    pub(crate) name: Option<String>,
+    pub name: Option<String>,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }

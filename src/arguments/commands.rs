@@ -1,91 +1,53 @@
-//! Definition of the command line, with its help texts. `config/flags.rs` has those of node options.
+//! The commands, with their help texts.
 //!
-//! Invariant: pure. Commands receive the parsed structs. Every command has an example.
+//! Invariant: every command has an example.
 
-mod access;
-mod backup;
-mod changes;
-mod cluster;
-mod container;
-mod coordination;
-mod data;
-mod namespace;
-mod node;
-mod operate;
+use clap::{Parser, Subcommand};
 
-use std::path::PathBuf;
-
-use annulus_node::units::Span;
-use clap::{Args, Parser, Subcommand};
-
-use crate::cli::Exit;
-pub(crate) use crate::cli::arguments::access::{
-    CertArguments, CertCommand, CertRotateArguments, InviteArguments, LoginArguments,
-    PermissionArguments, UserAddArguments, UserArguments, UserCommand, UserDropArguments,
-    UserRotateArguments,
+use crate::access::{CertArguments, InviteArguments, LoginArguments, UserArguments};
+use crate::backup::{BackupArguments, RestoreArguments};
+use crate::changes::ChangesArguments;
+use crate::cluster::{
+    DecommissionArguments, DrainArguments, MetadataArguments, MovesArguments, RebalanceArguments,
+    RecoverArguments, RepairArguments, ReplaceArguments, RingArguments, SnapshotArguments,
+    StatsArguments, StatusArguments, WeightArguments,
 };
-pub(crate) use crate::cli::arguments::backup::{
-    BackupArguments, BackupCommand, DeleteBackupArguments, RestoreArguments, StoredBackupArguments,
-    TransferArguments,
+use crate::container::{PreStopArguments, ProbeArguments};
+use crate::coordination::{AddArguments, LockArguments, WatchArguments};
+use crate::data::{
+    DelArguments, ExportArguments, GetArguments, ImportArguments, PutArguments, RangeArguments,
+    ScanArguments, ShellArguments,
 };
-pub(crate) use crate::cli::arguments::changes::ChangesArguments;
-pub(crate) use crate::cli::arguments::cluster::{
-    DecommissionArguments, DrainArguments, MemberArguments, MetadataArguments, MovesArguments,
-    MovesCommand, RebalanceArguments, RecoverArguments, RepairArguments, ReplaceArguments,
-    RingArguments, SnapshotArguments, SnapshotCommand, StatsArguments, StatusArguments,
-    WeightArguments,
-};
-pub(crate) use crate::cli::arguments::container::{PreStopArguments, Probe, ProbeArguments};
-pub(crate) use crate::cli::arguments::coordination::{AddArguments, LockArguments, WatchArguments};
-pub(crate) use crate::cli::arguments::data::{
-    CqlshEscapes, DelArguments, ExportArguments, ExportFormat, Format, GetArguments, Header,
-    ImportArguments, PutArguments, RangeArguments, RedisSourceArguments, ScanArguments,
-    ShellArguments, WriteLevel,
-};
-pub(crate) use crate::cli::arguments::namespace::{
-    NsArguments, NsChangeArguments, NsCommand, NsCreateArguments, NsRemoveArguments,
-};
+use crate::namespace::NsArguments;
 #[cfg(feature = "uring")]
-pub(crate) use crate::cli::arguments::node::{DevArguments, ServeArguments};
-pub(crate) use crate::cli::arguments::node::{DoctorArguments, InitArguments, InspectArguments};
-pub(crate) use crate::cli::arguments::operate::{
-    CheckedStatusArguments, CompactArguments, CompletionsArguments, ConfigArguments, ConfigCommand,
-    ConfigSetArguments, ConfigShowArguments, ConformanceArguments, ExtrasArguments, HotArguments,
-    PlanArguments, SlowArguments, TopArguments,
+use crate::node::{DevArguments, ServeArguments};
+use crate::node::{DoctorArguments, InitArguments, InspectArguments};
+use crate::operate::{
+    CheckedStatusArguments, CompactArguments, CompletionsArguments, ConfigArguments,
+    ConformanceArguments, ExtrasArguments, HotArguments, SlowArguments, TopArguments,
 };
-use crate::config::LISTEN_DEFAULT;
 
 /// A distributed key-value store for NVMe hosts.
 #[derive(Debug, Parser)]
 // `help.rs` wraps the lines, so clap lays them out for an unlimited width.
-#[command(name = "annulus", version, term_width = 0, after_help = overview())]
-pub(crate) struct Arguments {
+#[command(name = "annulus", version, term_width = 0, after_help = FIRST_EXAMPLE)]
+pub struct Arguments {
     /// Exit with this code instead of 4 if a retry can succeed, as after BUSY or UNAVAILABLE.
     #[arg(long, env = "ANNULUS_RETRY_EXIT_CODE", value_name = "6..125",
         value_parser = clap::value_parser!(u8).range(6..=125))]
-    pub(crate) retry_exit_code: Option<u8>,
+    pub retry_exit_code: Option<u8>,
     /// The command to run.
     #[command(subcommand)]
-    pub(crate) command: Command,
+    pub command: Command,
 }
 
 /// The example in the help of `annulus` itself.
-pub(crate) const FIRST_EXAMPLE: &str =
+pub const FIRST_EXAMPLE: &str =
     "Example:\n  annulus serve &\n  annulus put greeting hello\n  annulus get greeting";
-
-/// The end of `annulus --help`.
-fn overview() -> String {
-    let exits = Exit::MEANINGS.map(|(exit, meaning)| format!("\n  {}  {meaning}", exit as u8));
-    format!(
-        "{FIRST_EXAMPLE}\n\nExit codes:{}\n\n\
-         Run `annulus COMMAND -h` for the common options of a command, or --help for all.",
-        exits.concat()
-    )
-}
 
 /// The commands. `help.rs` assigns them to groups.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+pub enum Command {
     /// Run a node.
     #[cfg(feature = "uring")]
     #[command(after_help = "Examples:\n  \
@@ -451,60 +413,6 @@ pub(crate) enum Command {
         A namespace that already exists keeps its settings, except `default` in a new cluster. \
         To resume an interrupted restore, run the same command again.")]
     Restore(RestoreArguments),
-}
-
-/// The node to connect to, and the timeout.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct Server {
-    /// Addresses of nodes. The first node that replies is used.
-    #[arg(long, env = "ANNULUS_ADDR", value_name = "H:P,...", value_delimiter = ',',
-        default_value = LISTEN_DEFAULT)]
-    pub(crate) addr: Vec<String>,
-    /// Timeout of each request [default: 1s for put, get, del and login; 30s for other commands].
-    #[arg(long, env = "ANNULUS_TIMEOUT", value_name = "TIME")]
-    pub(crate) timeout: Option<Span>,
-    /// Connect with TLS, and trust the certificate authorities in this PEM file.
-    #[arg(long, env = "ANNULUS_TLS_CA", value_name = "FILE")]
-    pub(crate) tls_ca: Option<PathBuf>,
-    /// Print the result as JSON.
-    #[arg(long)]
-    pub(crate) json: bool,
-}
-
-/// The namespace of a command.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct InNamespace {
-    /// Namespace of the keys.
-    #[arg(long, env = "ANNULUS_NS", value_name = "NAME", default_value = "default")]
-    pub(crate) ns: String,
-}
-
-/// An option value that cannot be parsed. Clap prints the option and the value before this message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected {0}")]
-pub(crate) struct Expected(&'static str);
-
-#[derive(Debug, Args)]
-pub(crate) struct ListArguments {
-    /// Show all columns, even if the terminal is too narrow.
-    #[arg(long)]
-    pub(crate) wide: bool,
-    #[command(flatten)]
-    pub(crate) server: Server,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct NameArguments {
-    /// Name to remove, as the `list` subcommand shows it.
-    pub(crate) name: String,
-    #[command(flatten)]
-    pub(crate) server: Server,
-}
-
-/// Parses a node's `data-dir`, which may be a list, into the directory from which a tool reads the node's files.
-fn primary_dir() -> impl clap::builder::TypedValueParser<Value = std::path::PathBuf> {
-    use clap::builder::{PathBufValueParser, TypedValueParser as _};
-    PathBufValueParser::new().map(|value| annulus_config::data_dirs::primary(&value))
 }
 
 #[cfg(test)]

@@ -6,106 +6,106 @@ use std::path::PathBuf;
 use annulus_node::units::{Size, Span};
 use clap::{Args, Subcommand};
 
-use crate::cli::arguments::{Expected, Server, StatusArguments};
-use crate::cli::health_check::RequiredHealth;
+use crate::cluster::StatusArguments;
+use crate::common::{Expected, Server};
 
 #[derive(Debug, Args)]
-pub(crate) struct CheckedStatusArguments {
+pub struct CheckedStatusArguments {
     /// Exit with code 1 unless the cluster is in this state.
     #[arg(long, value_name = "STATE", value_enum, num_args = 0..=1, default_missing_value = "healthy")]
-    pub(crate) check: Option<RequiredHealth>,
+    pub check: Option<RequiredHealth>,
     #[command(flatten)]
-    pub(crate) status: StatusArguments,
+    pub status: StatusArguments,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TopArguments {
+pub struct TopArguments {
     /// Refresh interval.
     #[arg(long, value_name = "TIME", default_value = "2s")]
-    pub(crate) interval: Span,
+    pub interval: Span,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ExtrasArguments {
+pub struct ExtrasArguments {
     /// Directory to write to.
-    pub(crate) dir: PathBuf,
+    pub dir: PathBuf,
     /// Write only the pages of `docs/reference`.
     #[cfg(feature = "uring")]
     #[arg(long, hide = true)]
-    pub(crate) reference: bool,
+    pub reference: bool,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ConformanceArguments {
+pub struct ConformanceArguments {
     /// Run only this scenario.
     #[arg(long, value_name = "NAME")]
-    pub(crate) only: Option<String>,
+    pub only: Option<String>,
     /// The test program and its arguments.
     #[arg(last = true, required = true, value_name = "PROGRAM")]
-    pub(crate) program: Vec<OsString>,
+    pub program: Vec<OsString>,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CompletionsArguments {
+pub struct CompletionsArguments {
     /// The shell to generate the script for.
     #[arg(value_enum)]
-    pub(crate) shell: clap_complete::Shell,
+    pub shell: clap_complete::Shell,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct HotArguments {
+pub struct HotArguments {
     /// Number of keys and of partitions to show.
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
-    pub(crate) limit: u32,
+    pub limit: u32,
     /// Repeat every 10 seconds.
     #[arg(long)]
-    pub(crate) watch: bool,
+    pub watch: bool,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct SlowArguments {
+pub struct SlowArguments {
     /// Show only what dominates the time above the 99th percentile, and what to try.
     #[arg(long)]
-    pub(crate) why: bool,
+    pub why: bool,
     /// Number of requests and of stalls to show.
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=128))]
-    pub(crate) limit: u32,
+    pub limit: u32,
     /// Then clear the log on all nodes, so that the next call covers only later requests.
     #[arg(long)]
-    pub(crate) reset: bool,
+    pub reset: bool,
     /// Show all columns, even if the terminal is too narrow.
     #[arg(long)]
-    pub(crate) wide: bool,
+    pub wide: bool,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CompactArguments {
+pub struct CompactArguments {
     /// Compact only this node, as shown by `annulus status`. By default, all nodes compact at the
     /// same time.
     #[arg(long, value_name = "ID")]
-    pub(crate) node: Option<u32>,
+    pub node: Option<u32>,
     /// Rewrite only the tables that contain such data of this namespace, or data of a dropped or
     /// truncated one.
     #[arg(long, value_name = "NS")]
-    pub(crate) ns: Option<String>,
+    pub ns: Option<String>,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ConfigArguments {
+pub struct ConfigArguments {
     #[command(subcommand)]
-    pub(crate) command: ConfigCommand,
+    pub command: ConfigCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum ConfigCommand {
+pub enum ConfigCommand {
     /// Show the options of a node, and which of them can be changed at run time.
     #[command(after_help = "Examples:\n  annulus config show\n  annulus config show log-level")]
     Show(ConfigShowArguments),
@@ -118,29 +118,29 @@ pub(crate) enum ConfigCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ConfigShowArguments {
+pub struct ConfigShowArguments {
     /// Print only the value of this option.
-    pub(crate) name: Option<String>,
+    pub name: Option<String>,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ConfigSetArguments {
+pub struct ConfigSetArguments {
     /// Name of the option.
-    pub(crate) name: String,
+    pub name: String,
     /// The new value, in the same form as for `annulus serve`.
-    pub(crate) value: String,
+    pub value: String,
     /// Change the option on all nodes, instead of only the connected node.
     #[arg(long)]
-    pub(crate) all: bool,
+    pub all: bool,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 /// A number such as 250k, 10M or 1200.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Count(pub(crate) u64);
+pub struct Count(pub u64);
 
 impl std::str::FromStr for Count {
     type Err = Expected;
@@ -157,47 +157,58 @@ impl std::str::FromStr for Count {
 
 /// The workload of a planned cluster, and the hardware of its nodes.
 #[derive(Debug, Args)]
-pub(crate) struct PlanArguments {
+pub struct PlanArguments {
     /// Estimate how many nodes a workload needs, instead of checking this host.
     #[arg(long)]
-    pub(crate) plan: bool,
+    pub plan: bool,
     /// Total reads per second.
     #[arg(long, value_name = "N", requires = "plan", default_value = "100k")]
-    pub(crate) reads: Count,
+    pub reads: Count,
     /// Total writes per second.
     #[arg(long, value_name = "N", requires = "plan", default_value = "10k")]
-    pub(crate) writes: Count,
+    pub writes: Count,
     /// Total size of all keys and values, before replication.
     #[arg(long, value_name = "SIZE", requires = "plan", default_value = "1TB")]
-    pub(crate) data: Size,
+    pub data: Size,
     /// Average size of a key and its value.
     #[arg(long, value_name = "SIZE", requires = "plan", default_value = "1KiB")]
-    pub(crate) record: Size,
+    pub record: Size,
     /// Number of replicas of each key.
     #[arg(long, value_name = "N", requires = "plan", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=16))]
-    pub(crate) copies: u8,
+    pub copies: u8,
     /// Assume that clients pipeline their requests.
     #[arg(long, requires = "plan")]
-    pub(crate) pipelined: bool,
+    pub pipelined: bool,
     /// CPU cores per node.
     #[arg(long, value_name = "N", requires = "plan", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) node_cores: u32,
+    pub node_cores: u32,
     /// Value of the `memory` option on each node, usually 3/4 of its RAM.
     #[arg(long, value_name = "SIZE", requires = "plan", default_value = "64GiB")]
-    pub(crate) node_memory: Size,
+    pub node_memory: Size,
     /// Disk capacity per node.
     #[arg(long, value_name = "SIZE", requires = "plan", default_value = "4TB")]
-    pub(crate) node_disk: Size,
+    pub node_disk: Size,
     /// Logical sector size of the disks, 512 or 4096.
     #[arg(long, value_name = "SIZE", requires = "plan", default_value = "512")]
-    pub(crate) node_sector_size: Size,
+    pub node_sector_size: Size,
     /// Random 4 KiB disk reads per second per node.
     #[arg(long, value_name = "N", requires = "plan", default_value = "500k")]
-    pub(crate) node_disk_reads: Count,
+    pub node_disk_reads: Count,
     /// Disk writes per node in bytes per second, sustained over the lifetime of the disks.
     #[arg(long, value_name = "SIZE", requires = "plan", default_value = "1GB")]
-    pub(crate) node_disk_writes: Size,
+    pub node_disk_writes: Size,
     /// Outgoing network bandwidth per node, in bytes per second.
     #[arg(long, value_name = "SIZE", requires = "plan", default_value = "1200MB")]
-    pub(crate) node_network: Size,
+    pub node_network: Size,
+}
+
+/// What `status --check` requires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum RequiredHealth {
+    /// All nodes work. This is the default.
+    Healthy,
+    /// The cluster is healthy or degraded, so requests succeed.
+    Available,
+    /// The scheduled backups and the archive are up to date, and fail on no node.
+    Backups,
 }

@@ -5,24 +5,24 @@ use std::ffi::OsString;
 use annulus_net::client::Cursor;
 use clap::Args;
 
-use crate::cli::arguments::{InNamespace, Server};
+use crate::common::{InNamespace, Server};
 
 #[derive(Debug, Args)]
-pub(crate) struct ChangesArguments {
+pub struct ChangesArguments {
     /// Print only the changes after this cursor [default: a full copy].
     #[arg(long, value_name = "CURSOR")]
-    pub(crate) since: Option<Cursor>,
+    pub since: Option<Cursor>,
     /// Keep running, and print further changes as they happen.
     #[arg(long)]
-    pub(crate) follow: bool,
+    pub follow: bool,
     /// Print only the keys that begin with this prefix.
     #[arg(long, default_value = "", hide_default_value = true)]
-    pub(crate) prefix: OsString,
+    pub prefix: OsString,
     /// Do not wait for nodes that have crashed or are unreachable. Cursors then name the nodes whose writes may be missing.
     #[arg(long)]
-    pub(crate) allow_missing_nodes: bool,
+    pub allow_missing_nodes: bool,
     #[command(flatten)]
-    pub(crate) namespace: InNamespace,
+    pub namespace: InNamespace,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }

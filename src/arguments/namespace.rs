@@ -4,17 +4,17 @@ use annulus_node::metadata::namespaces::{self, Availability, Mode};
 use annulus_node::units::{Size, Span};
 use clap::{Args, Subcommand};
 
-use crate::cli::arguments::{ListArguments, Server};
-use crate::config::Compression;
+use crate::common::{ListArguments, Server};
+use annulus_config::Compression;
 
 #[derive(Debug, Args)]
-pub(crate) struct NsArguments {
+pub struct NsArguments {
     #[command(subcommand)]
-    pub(crate) command: NsCommand,
+    pub command: NsCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum NsCommand {
+pub enum NsCommand {
     /// Create a namespace.
     #[command(after_help = "Examples:\n  \
         annulus ns create carts --n 3 --mode siblings --ttl 30d\n  \
@@ -56,72 +56,72 @@ pub(crate) enum NsCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct NsRemoveArguments {
+pub struct NsRemoveArguments {
     /// Name of the namespace.
-    pub(crate) name: String,
+    pub name: String,
     /// Do not ask for confirmation. The command asks only when it runs on a terminal.
     #[arg(long, short)]
-    pub(crate) yes: bool,
+    pub yes: bool,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct NsCreateArguments {
+pub struct NsCreateArguments {
     /// Give the namespace its own set of partitions, so that its --n and --dc can change without
     /// changing other namespaces. This uses one of the cluster's eight sets.
     #[arg(long)]
-    pub(crate) separate: bool,
+    pub separate: bool,
     #[command(flatten)]
-    pub(crate) change: NsChangeArguments,
+    pub change: NsChangeArguments,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct NsChangeArguments {
+pub struct NsChangeArguments {
     /// Name of the namespace: 1 to 64 letters, digits, `-`, `_` or `.`.
-    pub(crate) name: String,
+    pub name: String,
     /// Number of replicas of each key, 1 to 16.
     #[arg(long)]
-    pub(crate) n: Option<u8>,
+    pub n: Option<u8>,
     /// Write consistency level: a number of replicas, one, quorum, all, local or each.
     #[arg(long, value_name = "LEVEL")]
-    pub(crate) w: Option<namespaces::Level>,
+    pub w: Option<namespaces::Level>,
     /// Read consistency level: a number of replicas, one, quorum, all, local or each.
     #[arg(long, value_name = "LEVEL")]
-    pub(crate) r: Option<namespaces::Level>,
+    pub r: Option<namespaces::Level>,
     /// How concurrent writes are resolved. The mode cannot be changed later. In a cluster, writes
     /// to a linearizable namespace are synced to disk even with `--durability periodic`.
     #[arg(long, value_enum)]
-    pub(crate) mode: Option<Mode>,
+    pub mode: Option<Mode>,
     /// Store groups of ordered items, for `annulus range`. This cannot be changed later, and
     /// requires the mode lww or siblings.
     #[arg(long)]
-    pub(crate) items: bool,
+    pub items: bool,
     /// Behaviour during a network partition.
     #[arg(long, value_enum)]
-    pub(crate) availability: Option<Availability>,
+    pub availability: Option<Availability>,
     /// Compression of data on disk.
     #[arg(long, value_enum)]
-    pub(crate) compression: Option<Compression>,
+    pub compression: Option<Compression>,
     /// Time to live (TTL) of keys that are written without one; 0s means no expiry.
     #[arg(long, value_name = "TIME")]
-    pub(crate) ttl: Option<Span>,
+    pub ttl: Option<Span>,
     /// Turn on the change feed, and keep deletes for this long, at least 10s. 0s turns it off.
     /// Not for mode siblings.
     #[arg(long, value_name = "TIME")]
-    pub(crate) changes: Option<Span>,
+    pub changes: Option<Span>,
     /// Number of replicas in each data centre. If you also give --n, it must be their sum.
     #[arg(long, value_name = "NAME=N,...", value_delimiter = ',')]
-    pub(crate) dc: Vec<String>,
+    pub dc: Vec<String>,
     /// Quota: requests per second that each node accepts from its clients; 0 means no limit.
     #[arg(long, value_name = "N")]
-    pub(crate) max_requests_per_second: Option<u64>,
+    pub max_requests_per_second: Option<u64>,
     /// Quota: bytes per second that the clients of each node read and write; 0 means no limit.
     #[arg(long, value_name = "SIZE")]
-    pub(crate) max_bytes_per_second: Option<Size>,
+    pub max_bytes_per_second: Option<Size>,
     /// Quota: size of all keys and values, before replication and compression; 0 means no limit.
     #[arg(long, value_name = "SIZE")]
-    pub(crate) max_stored_bytes: Option<Size>,
+    pub max_stored_bytes: Option<Size>,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }

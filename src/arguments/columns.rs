@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 /// Meaning of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Column {
+pub enum Column {
     Key,
     KeyBase64,
     Item,
@@ -20,16 +20,16 @@ pub(super) enum Column {
 
 impl Column {
     /// The columns of ordered items. Their names count only in a header that also names a key and a value.
-    pub(super) const OF_ITEMS: [(&str, Column); 2] =
+    pub const OF_ITEMS: [(&str, Column); 2] =
         [("item", Column::Item), ("item_base64", Column::ItemBase64)];
 
     /// The column that a cell of a header row names, in any letter case.
-    pub(super) fn of_cell(cell: &[u8]) -> Option<Column> {
+    pub fn of_cell(cell: &[u8]) -> Option<Column> {
         Column::named(&String::from_utf8_lossy(cell).trim().to_lowercase())
     }
 
     /// The column for a word in a row that is known to be a header.
-    pub(super) fn in_header(word: &str) -> Option<Column> {
+    pub fn in_header(word: &str) -> Option<Column> {
         let of_items = Column::OF_ITEMS.iter().find(|(name, _)| *name == word);
         Column::named(word).or(of_items.map(|(_, column)| *column))
     }
@@ -52,11 +52,11 @@ impl Column {
 
 /// The meaning of each column of a table; `None` for a column that is left out.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ColumnList(Vec<Option<Column>>);
+pub struct ColumnList(Vec<Option<Column>>);
 
 /// Why a list of columns is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ColumnListError {
+pub enum ColumnListError {
     #[error(
         "unknown column `{0}`: expected a JSON field name such as key, item, value, ttl or \
          expires_at, or `-` to leave a column out"
@@ -70,16 +70,16 @@ pub(crate) enum ColumnListError {
 
 impl ColumnList {
     /// The default for three columns in a namespace of ordered items.
-    pub(super) fn of_items() -> ColumnList {
+    pub fn of_items() -> ColumnList {
         ColumnList([Column::Key, Column::Item, Column::Value].map(Some).into())
     }
 
-    pub(super) fn columns(&self) -> &[Option<Column>] {
+    pub fn columns(&self) -> &[Option<Column>] {
         &self.0
     }
 
     /// The positions of the key and the value.
-    pub(super) fn key_and_value(&self) -> [usize; 2] {
+    pub fn key_and_value(&self) -> [usize; 2] {
         [&KEYS[..], &VALUES[..]].map(|wanted| {
             let mut columns = self.0.iter();
             columns.position(|column| column.is_some_and(|it| wanted.contains(&it))).unwrap_or(0)
@@ -112,7 +112,7 @@ const KEYS: [Column; 2] = [Column::Key, Column::KeyBase64];
 const VALUES: [Column; 3] = [Column::Value, Column::ValueBase64, Column::Deleted];
 
 /// Whether the cells of a row name a key column and a value column.
-pub(super) fn names_key_and_value<'a>(cells: impl IntoIterator<Item = &'a [u8]>) -> bool {
+pub fn names_key_and_value<'a>(cells: impl IntoIterator<Item = &'a [u8]>) -> bool {
     let columns: Vec<Column> = cells.into_iter().filter_map(Column::of_cell).collect();
     let has = |wanted: &[Column]| wanted.iter().any(|it| columns.contains(it));
     has(&KEYS) && has(&VALUES)

@@ -9,114 +9,114 @@ use annulus_net::wire::Level;
 use annulus_node::units::Span;
 use clap::Args;
 
-use crate::cli::arguments::{Expected, InNamespace, Server};
-use crate::cli::import::ColumnList;
-use crate::config::LISTEN_DEFAULT;
+use crate::columns::ColumnList;
+use crate::common::{Expected, InNamespace, Server};
+use annulus_config::LISTEN_DEFAULT;
 
 /// Consistency level and context of a write.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct WriteLevel {
+pub struct WriteLevel {
     /// Write consistency level: a number of replicas, one, quorum, all, local (a quorum in the
     /// coordinator's data centre) or each (a quorum in every data centre) [default: the namespace's
     /// setting].
     #[arg(long, env = "ANNULUS_W", value_name = "LEVEL")]
-    pub(crate) w: Option<Level>,
+    pub w: Option<Level>,
     /// The `context` from an earlier `get --json`. The write replaces the values that this read
     /// returned.
     #[arg(long, value_name = "HEX")]
-    pub(crate) context: Option<String>,
+    pub context: Option<String>,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct PutArguments {
+pub struct PutArguments {
     /// The key, 1 to 4096 bytes. In a namespace of ordered items, the group.
-    pub(crate) key: OsString,
+    pub key: OsString,
     /// The value, or `-` to read it from stdin.
     #[arg(required_unless_present = "file", conflicts_with = "file")]
-    pub(crate) value: Option<OsString>,
+    pub value: Option<OsString>,
     /// The item within the group, in a namespace of ordered items.
     #[arg(long, allow_negative_numbers = true)]
-    pub(crate) item: Option<OsString>,
+    pub item: Option<OsString>,
     /// Read the value from a file.
     #[arg(long, value_name = "FILE")]
-    pub(crate) file: Option<PathBuf>,
+    pub file: Option<PathBuf>,
     /// Time to live (TTL); 0s means no expiry [default: the namespace's setting].
     #[arg(long, value_name = "TIME")]
-    pub(crate) ttl: Option<Span>,
+    pub ttl: Option<Span>,
     /// Store only if the key has this version. Use a linearizable namespace: in a last-write-wins
     /// namespace, such as `default`, a condition can lose updates when a node pauses.
     #[arg(long, value_name = "VERSION", conflicts_with = "if_absent")]
-    pub(crate) if_version: Option<String>,
+    pub if_version: Option<String>,
     /// Store only if the key does not exist. Use a linearizable namespace, as for --if-version.
     #[arg(long)]
-    pub(crate) if_absent: bool,
+    pub if_absent: bool,
     /// Print each step of the write to stderr.
     #[arg(long)]
-    pub(crate) trace: bool,
+    pub trace: bool,
     #[command(flatten)]
-    pub(crate) write: WriteLevel,
+    pub write: WriteLevel,
     #[command(flatten)]
-    pub(crate) namespace: InNamespace,
+    pub namespace: InNamespace,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct GetArguments {
+pub struct GetArguments {
     /// The key, 1 to 4096 bytes. In a namespace of ordered items, the group.
-    pub(crate) key: OsString,
+    pub key: OsString,
     /// The item within the group, in a namespace of ordered items.
     #[arg(long, allow_negative_numbers = true)]
-    pub(crate) item: Option<OsString>,
+    pub item: Option<OsString>,
     /// Read consistency level: a number of replicas, one, quorum, all, local or each [default: the
     /// namespace's setting].
     #[arg(long, env = "ANNULUS_R", value_name = "LEVEL")]
-    pub(crate) r: Option<Level>,
+    pub r: Option<Level>,
     /// Require a result that is at most this far out of date. The consistency level still applies,
     /// and the read fails if no replica is fresh enough.
     #[arg(long, value_name = "TIME")]
-    pub(crate) max_staleness: Option<Span>,
+    pub max_staleness: Option<Span>,
     /// Print each step of the read to stderr.
     #[arg(long)]
-    pub(crate) trace: bool,
+    pub trace: bool,
     #[command(flatten)]
-    pub(crate) namespace: InNamespace,
+    pub namespace: InNamespace,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct DelArguments {
+pub struct DelArguments {
     /// The key, 1 to 4096 bytes. In a namespace of ordered items, the group.
-    pub(crate) key: OsString,
+    pub key: OsString,
     /// Delete only this item of the group, in a namespace of ordered items.
     #[arg(long, allow_negative_numbers = true, conflicts_with_all = ["from", "to", "prefix"])]
-    pub(crate) item: Option<OsString>,
+    pub item: Option<OsString>,
     #[command(flatten)]
-    pub(crate) bounds: ItemBounds,
+    pub bounds: ItemBounds,
     /// Read consistency level at which several items are listed before they are deleted [default:
     /// the namespace's setting].
     #[arg(long, env = "ANNULUS_R", value_name = "LEVEL")]
-    pub(crate) r: Option<Level>,
+    pub r: Option<Level>,
     /// Do not ask before deleting all items of a group. The command asks only when it runs on a
     /// terminal.
     #[arg(long, short)]
-    pub(crate) yes: bool,
+    pub yes: bool,
     /// Delete only if the key has this version. Use a linearizable namespace: in a last-write-wins
     /// namespace, such as `default`, a condition can lose updates when a node pauses.
     #[arg(long, value_name = "VERSION")]
-    pub(crate) if_version: Option<String>,
+    pub if_version: Option<String>,
     #[command(flatten)]
-    pub(crate) write: WriteLevel,
+    pub write: WriteLevel,
     #[command(flatten)]
-    pub(crate) namespace: InNamespace,
+    pub namespace: InNamespace,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 /// Which items of a group a command selects.
 #[derive(Debug, Args)]
-pub(crate) struct ItemBounds {
+pub struct ItemBounds {
     /// Only this item and greater ones.
     #[arg(long, value_name = "ITEM", allow_negative_numbers = true)]
     from: Option<OsString>,
@@ -130,12 +130,12 @@ pub(crate) struct ItemBounds {
 
 impl ItemBounds {
     /// The bounds that were given.
-    pub(crate) fn given(&self) -> impl Iterator<Item = &OsString> {
+    pub fn given(&self) -> impl Iterator<Item = &OsString> {
         [&self.from, &self.to, &self.prefix].into_iter().flatten()
     }
 
     /// The options of a range read of these items.
-    pub(crate) fn range_options(&self) -> RangeOptions {
+    pub fn range_options(&self) -> RangeOptions {
         let [from, prefix] = [&self.from, &self.prefix].map(|it| it.as_deref().unwrap_or_default());
         let options = RangeOptions::default().from(from.as_bytes()).with_prefix(prefix.as_bytes());
         match &self.to {
@@ -146,46 +146,46 @@ impl ItemBounds {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct RangeArguments {
+pub struct RangeArguments {
     /// The group whose items are printed.
-    pub(crate) group: OsString,
+    pub group: OsString,
     #[command(flatten)]
-    pub(crate) bounds: ItemBounds,
+    pub bounds: ItemBounds,
     /// Print the greatest item first. --from is still the lower bound.
     #[arg(long)]
-    pub(crate) reverse: bool,
+    pub reverse: bool,
     /// Maximum number of items to print.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) limit: Option<u64>,
+    pub limit: Option<u64>,
     /// Read consistency level: a number of replicas, one, quorum, all, local or each [default: the
     /// namespace's setting].
     #[arg(long, env = "ANNULUS_R", value_name = "LEVEL")]
-    pub(crate) r: Option<Level>,
+    pub r: Option<Level>,
     #[command(flatten)]
-    pub(crate) namespace: InNamespace,
+    pub namespace: InNamespace,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ScanArguments {
+pub struct ScanArguments {
     /// Prefix of the keys [default: all keys].
     #[arg(default_value = "", hide_default_value = true)]
-    pub(crate) prefix: OsString,
+    pub prefix: OsString,
     /// Maximum number of keys to list.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) limit: Option<u64>,
+    pub limit: Option<u64>,
     #[command(flatten)]
-    pub(crate) replicas: ScanReplicas,
+    pub replicas: ScanReplicas,
     #[command(flatten)]
-    pub(crate) namespace: InNamespace,
+    pub namespace: InNamespace,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 /// Which replicas a scan reads.
 #[derive(Debug, Args)]
-pub(crate) struct ScanReplicas {
+pub struct ScanReplicas {
     /// Read each key from one replica instead of a read quorum. Works without a quorum, but can miss
     /// acknowledged writes.
     #[arg(long)]
@@ -194,34 +194,34 @@ pub(crate) struct ScanReplicas {
 
 impl ScanReplicas {
     /// The options of a scan of these replicas.
-    pub(crate) fn scan_options(&self) -> ScanOptions {
+    pub fn scan_options(&self) -> ScanOptions {
         let options = ScanOptions::default();
         if self.single_replica { options.single_replica() } else { options }
     }
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ShellArguments {
+pub struct ShellArguments {
     #[command(flatten)]
-    pub(crate) namespace: InNamespace,
+    pub namespace: InNamespace,
     /// Addresses of nodes. The first node that replies is used.
     #[arg(long, env = "ANNULUS_ADDR", value_name = "H:P,...", default_value = LISTEN_DEFAULT)]
-    pub(crate) addr: String,
+    pub addr: String,
     /// Timeout of each request, unless a command sets its own.
     #[arg(long, env = "ANNULUS_TIMEOUT", value_name = "TIME")]
-    pub(crate) timeout: Option<Span>,
+    pub timeout: Option<Span>,
     /// Connect with TLS, and trust the certificate authorities in this PEM file.
     #[arg(long, env = "ANNULUS_TLS_CA", value_name = "FILE")]
-    pub(crate) tls_ca: Option<PathBuf>,
+    pub tls_ca: Option<PathBuf>,
     /// Do not run a command that causes a warning about its quotes, comment or durations, and stop
     /// a script there.
     #[arg(long)]
-    pub(crate) fail_on_warning: bool,
+    pub fail_on_warning: bool,
 }
 
 /// Format of a file to import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Format {
+pub enum Format {
     /// JSON objects, one per line or in an array.
     #[value(alias = "json")]
     Jsonl,
@@ -243,7 +243,7 @@ pub(crate) enum Format {
 
 /// How often cqlsh has escaped the backslashes of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum CqlshEscapes {
+pub enum CqlshEscapes {
     /// Before Python 3.10.
     Once,
     /// Since Python 3.10.
@@ -252,7 +252,7 @@ pub(crate) enum CqlshEscapes {
 
 /// Which rows at the start of a CSV or TSV file are titles or column names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Header {
+pub enum Header {
     /// At least the first row; import detects how many.
     Yes,
     /// Exactly the rows that begin in this many first lines. `no` is 0.
@@ -273,7 +273,7 @@ impl std::str::FromStr for Header {
 
 /// A field separator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Delimiter(pub(crate) u8);
+pub struct Delimiter(pub u8);
 
 impl std::str::FromStr for Delimiter {
     type Err = Expected;
@@ -295,7 +295,7 @@ impl std::str::FromStr for Delimiter {
 
 /// A character encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TextEncoding(pub(crate) &'static encoding_rs::Encoding);
+pub struct TextEncoding(pub &'static encoding_rs::Encoding);
 
 impl std::str::FromStr for TextEncoding {
     type Err = Expected;
@@ -310,9 +310,9 @@ impl std::str::FromStr for TextEncoding {
 
 /// A Redis database to import, and the namespace for it if that is not the usual one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct DatabaseChoice {
-    pub(crate) number: u64,
-    pub(crate) namespace: Option<String>,
+pub struct DatabaseChoice {
+    pub number: u64,
+    pub namespace: Option<String>,
 }
 
 impl std::str::FromStr for DatabaseChoice {
@@ -331,80 +331,80 @@ impl std::str::FromStr for DatabaseChoice {
 
 /// Options for a Redis snapshot or server as the source of an import.
 #[derive(Debug, Args)]
-pub(crate) struct RedisSourceArguments {
+pub struct RedisSourceArguments {
     /// Redis databases to import, each optionally with its namespace [default: every database N,
     /// into redis-N].
     #[arg(long, value_name = "N[=NS],...", value_delimiter = ',')]
-    pub(crate) db: Vec<DatabaseChoice>,
+    pub db: Vec<DatabaseChoice>,
     /// PEM file with the certificate authorities of a rediss:// server [default: those of the
     /// system].
     #[arg(long, value_name = "FILE")]
-    pub(crate) source_tls_ca: Option<PathBuf>,
+    pub source_tls_ca: Option<PathBuf>,
     /// PEM file with a client certificate for a rediss:// server.
     #[arg(long, value_name = "FILE", requires = "source_tls_key")]
-    pub(crate) source_tls_cert: Option<PathBuf>,
+    pub source_tls_cert: Option<PathBuf>,
     /// PEM file with the private key of --source-tls-cert.
     #[arg(long, value_name = "FILE", requires = "source_tls_cert")]
-    pub(crate) source_tls_key: Option<PathBuf>,
+    pub source_tls_key: Option<PathBuf>,
 }
 
 impl RedisSourceArguments {
-    pub(crate) fn has_tls_option(&self) -> bool {
+    pub fn has_tls_option(&self) -> bool {
         self.source_tls_ca.is_some() || self.source_tls_cert.is_some()
     }
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ImportArguments {
+pub struct ImportArguments {
     /// File to import, `-` for stdin, or the URL of a Redis server. The file may be compressed with
     /// gzip.
-    pub(crate) file: PathBuf,
+    pub file: PathBuf,
     /// Format of the file [default: from the file extension, otherwise jsonl].
     #[arg(long, value_enum)]
-    pub(crate) format: Option<Format>,
+    pub format: Option<Format>,
     /// Whether a CSV or TSV file starts with a header row, or the exact number of lines above the
     /// data [default: detected in CSV, no in TSV].
     #[arg(long, value_name = "yes|no|LINES")]
-    pub(crate) header: Option<Header>,
+    pub header: Option<Header>,
     /// Field separator of a CSV file, such as `;` or tab [default: detected].
     #[arg(long, value_name = "CHARACTER")]
-    pub(crate) delimiter: Option<Delimiter>,
+    pub delimiter: Option<Delimiter>,
     /// Meaning of each column of a CSV or TSV file, such as key,item,value or key,-,value,ttl. `-`
     /// leaves a column out [default: from the header row, otherwise key,value].
     #[arg(long, value_name = "NAME,...", allow_hyphen_values = true)]
-    pub(crate) columns: Option<ColumnList>,
+    pub columns: Option<ColumnList>,
     /// Ignore a space after each separator of a CSV or TSV file.
     #[arg(long)]
-    pub(crate) skip_space: bool,
+    pub skip_space: bool,
     /// How often cqlsh has escaped backslashes [default: detected].
     #[arg(long, value_name = "TIMES")]
-    pub(crate) cqlsh_escapes: Option<CqlshEscapes>,
+    pub cqlsh_escapes: Option<CqlshEscapes>,
     /// Character encoding, such as windows-1252 [default: UTF-8, or UTF-16 if detected].
     #[arg(long, value_name = "NAME")]
-    pub(crate) encoding: Option<TextEncoding>,
+    pub encoding: Option<TextEncoding>,
     /// Maximum number of keys per second.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) rate: Option<u64>,
+    pub rate: Option<u64>,
     /// Stop at the first invalid line. Refuse Redis data that cannot be copied completely.
     #[arg(long)]
-    pub(crate) strict: bool,
+    pub strict: bool,
     /// Exit with code 2 if there is a warning, unless it only reports a resemblance to another format. A regular file is checked before anything is stored.
     #[arg(long)]
-    pub(crate) fail_on_warning: bool,
+    pub fail_on_warning: bool,
     /// Save the progress in this file. The same command then continues an interrupted import.
     #[arg(long, value_name = "FILE")]
-    pub(crate) checkpoint: Option<PathBuf>,
+    pub checkpoint: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) redis: RedisSourceArguments,
+    pub redis: RedisSourceArguments,
     #[command(flatten)]
-    pub(crate) namespace: InNamespace,
+    pub namespace: InNamespace,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 /// Format of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum ExportFormat {
+pub enum ExportFormat {
     /// One JSON object per line, for `annulus import`.
     #[value(alias = "json")]
     Jsonl,
@@ -414,27 +414,27 @@ pub(crate) enum ExportFormat {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ExportArguments {
+pub struct ExportArguments {
     /// Format of the output.
     #[arg(long, value_enum, default_value = "jsonl")]
-    pub(crate) format: ExportFormat,
+    pub format: ExportFormat,
     /// Print each Redis hash as a JSON object in `fields`, instead of one encoded value.
     #[arg(long)]
-    pub(crate) hash_fields: bool,
+    pub hash_fields: bool,
     /// Export only this partition.
     #[arg(long, value_name = "P")]
-    pub(crate) partition: Option<u32>,
+    pub partition: Option<u32>,
     /// Include versions and deleted keys.
     #[arg(long)]
-    pub(crate) versions: bool,
+    pub versions: bool,
     /// Print only the remaining time (`ttl`), without the expiry time (`expires_at`). Use this for
     /// an older `import` that does not support `expires_at`.
     #[arg(long)]
-    pub(crate) time_left: bool,
+    pub time_left: bool,
     #[command(flatten)]
-    pub(crate) replicas: ScanReplicas,
+    pub replicas: ScanReplicas,
     #[command(flatten)]
-    pub(crate) namespace: InNamespace,
+    pub namespace: InNamespace,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }

@@ -5,43 +5,43 @@ use std::path::PathBuf;
 use annulus_node::units::{Size, Span};
 use clap::{Args, Subcommand};
 
-use super::Server;
+use crate::common::Server;
 
 #[derive(Debug, Args)]
 #[command(subcommand_negates_reqs = true)]
-pub(crate) struct BackupArguments {
+pub struct BackupArguments {
     #[command(subcommand)]
-    pub(crate) command: Option<BackupCommand>,
+    pub command: Option<BackupCommand>,
     /// A directory, or a bucket URL (s3://, gs:// or az://). Bucket credentials are read from the
     /// environment.
     #[arg(required = true)]
-    pub(crate) target: Option<String>,
+    pub target: Option<String>,
     /// Encrypt the backup with the key in this file. All backups in a target must use the same key.
     #[arg(long, value_name = "FILE")]
-    pub(crate) key_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
     /// Include users, with their permissions and the hashes of their secrets. Requires `--key-file`.
     #[arg(long, requires = "key_file")]
-    pub(crate) users: bool,
+    pub users: bool,
     /// Delete this cluster's backups that are older than this. The newest backup is always kept.
     #[arg(long, value_name = "TIME")]
-    pub(crate) keep: Option<Span>,
+    pub keep: Option<Span>,
     /// Keep running, and create a backup at this interval.
     #[arg(long, value_name = "TIME")]
-    pub(crate) every: Option<Span>,
+    pub every: Option<Span>,
     /// Archive all writes between backups, so that `restore --at` can restore to a point in time.
     /// Requires `--every`.
     #[arg(long, requires = "every")]
-    pub(crate) archive: bool,
+    pub archive: bool,
     /// Maximum bytes per second to read, in total [default: a separate limit for each node:
     /// 16MiB per shard, at least 32MiB and at most 1GiB].
     #[arg(long, value_name = "SIZE")]
-    pub(crate) rate: Option<Size>,
+    pub rate: Option<Size>,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum BackupCommand {
+pub enum BackupCommand {
     /// List the backups in a target.
     #[command(after_help = "Example:\n  annulus backup list /mnt/backups")]
     List(StoredBackupArguments),
@@ -59,76 +59,76 @@ pub(crate) enum BackupCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct DeleteBackupArguments {
+pub struct DeleteBackupArguments {
     /// The directory or bucket URL that contains the backups.
-    pub(crate) target: String,
+    pub target: String,
     /// The backup to delete, as shown by `backup list`.
     #[arg(long, value_name = "NAME")]
-    pub(crate) backup: String,
+    pub backup: String,
     /// File with the encryption key of the backups.
     #[arg(long, value_name = "FILE")]
-    pub(crate) key_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
     /// Do not ask for confirmation. The command asks only when it runs on a terminal.
     #[arg(long, short)]
-    pub(crate) yes: bool,
+    pub yes: bool,
     /// Print the result as JSON.
     #[arg(long)]
-    pub(crate) json: bool,
+    pub json: bool,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TransferArguments {
+pub struct TransferArguments {
     /// The directory or bucket URL that contains the backups.
-    pub(crate) target: String,
+    pub target: String,
     /// File with the encryption key of the backups.
     #[arg(long, value_name = "FILE")]
-    pub(crate) key_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct StoredBackupArguments {
+pub struct StoredBackupArguments {
     /// The directory or bucket URL that contains the backups.
-    pub(crate) target: String,
+    pub target: String,
     /// File with the encryption key of the backups.
     #[arg(long, value_name = "FILE")]
-    pub(crate) key_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
     /// Select this backup [default: all for `list`, the newest for `verify`].
     #[arg(long, value_name = "NAME")]
-    pub(crate) backup: Option<String>,
+    pub backup: Option<String>,
     /// Select the backups of the cluster with this ID, as shown by `backup list`.
     #[arg(long, value_name = "ID", conflicts_with = "backup")]
-    pub(crate) cluster: Option<String>,
+    pub cluster: Option<String>,
     /// Print the result as JSON.
     #[arg(long)]
-    pub(crate) json: bool,
+    pub json: bool,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct RestoreArguments {
+pub struct RestoreArguments {
     /// The directory or bucket URL that contains the backups.
-    pub(crate) target: String,
+    pub target: String,
     /// The backup to restore, or with --at the backup to start from [default: the newest suitable
     /// backup].
     #[arg(long, value_name = "NAME")]
-    pub(crate) backup: Option<String>,
+    pub backup: Option<String>,
     /// Restore the state at this time, such as 2026-12-22T13:05:00Z, which requires an archive.
     /// `latest` restores to the end of the archive, or the backup alone if there is no archive.
     #[arg(long, value_name = "TIME")]
-    pub(crate) at: Option<String>,
+    pub at: Option<String>,
     /// Restore only this namespace, optionally under a new name. Can be repeated.
     #[arg(long, value_name = "NAME[=NEW]")]
-    pub(crate) ns: Vec<String>,
+    pub ns: Vec<String>,
     /// Also restore the backup's users, with their permissions on the restored namespaces. Existing users are not changed.
     #[arg(long)]
-    pub(crate) users: bool,
+    pub users: bool,
     /// Restore the users but no data, for namespaces that were restored earlier.
     #[arg(long)]
-    pub(crate) users_only: bool,
+    pub users_only: bool,
     /// File with the encryption key of the backup.
     #[arg(long, value_name = "FILE")]
-    pub(crate) key_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }

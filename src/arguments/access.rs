@@ -5,16 +5,16 @@ use std::path::PathBuf;
 use annulus_node::units::Span;
 use clap::{Args, Subcommand};
 
-use crate::cli::arguments::{ListArguments, NameArguments, Server};
+use crate::common::{ListArguments, NameArguments, Server};
 
 #[derive(Debug, Args)]
-pub(crate) struct UserArguments {
+pub struct UserArguments {
     #[command(subcommand)]
-    pub(crate) command: UserCommand,
+    pub command: UserCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum UserCommand {
+pub enum UserCommand {
     /// Add a user and print its login.
     #[command(after_help = "Examples:\n  \
         annulus user add shop --read prices --write carts,orders\n  \
@@ -54,132 +54,122 @@ pub(crate) enum UserCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct UserAddArguments {
+pub struct UserAddArguments {
     /// Name of the user.
-    pub(crate) name: String,
-    /// Permission to read in these namespaces; `*` for all.
-    #[arg(long, value_name = "NS,...", value_delimiter = ',')]
-    pub(crate) read: Vec<String>,
-    /// Permission to write and delete in these namespaces; `*` for all.
-    #[arg(long, value_name = "NS,...", value_delimiter = ',')]
-    pub(crate) write: Vec<String>,
-    /// Permission to change, truncate and drop these namespaces; `*` for all.
-    #[arg(long, value_name = "NS,...", value_delimiter = ',')]
-    pub(crate) govern: Vec<String>,
-    /// Permission to see status, placement and counters.
-    #[arg(long)]
-    pub(crate) observe: bool,
-    /// Permission to add a node.
-    #[arg(long)]
-    pub(crate) join: bool,
-    /// Permission to do everything, including managing users.
-    #[arg(long)]
-    pub(crate) admin: bool,
+    pub name: String,
+    #[command(flatten)]
+    pub granted: PermissionFlags,
     /// Authenticate the user with the client certificate in this PEM file instead of a secret.
     #[arg(long, value_name = "FILE")]
-    pub(crate) certificate: Option<PathBuf>,
+    pub certificate: Option<PathBuf>,
     /// Read the secret from this file instead of generating it; `-` for standard input. The file
     /// contains 40 random hexadecimal digits (`openssl rand -hex 20`) or a login.
     #[arg(long, value_name = "FILE", conflicts_with = "certificate")]
-    pub(crate) secret_file: Option<PathBuf>,
+    pub secret_file: Option<PathBuf>,
     /// How long the login is valid [default: until it is rotated].
     #[arg(long = "for", value_name = "TIME")]
-    pub(crate) valid_for: Option<Span>,
+    pub valid_for: Option<Span>,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct UserSecretArguments {
-    /// File with the login that `annulus user add` printed; `-` for standard input.
-    #[arg(default_value = "-")]
-    pub(crate) file: PathBuf,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct PermissionArguments {
-    /// Name of the user.
-    pub(crate) name: String,
+pub struct PermissionFlags {
     /// Permission to read in these namespaces; `*` for all.
     #[arg(long, value_name = "NS,...", value_delimiter = ',')]
-    pub(crate) read: Vec<String>,
+    pub read: Vec<String>,
     /// Permission to write and delete in these namespaces; `*` for all.
     #[arg(long, value_name = "NS,...", value_delimiter = ',')]
-    pub(crate) write: Vec<String>,
+    pub write: Vec<String>,
     /// Permission to change, truncate and drop these namespaces; `*` for all.
     #[arg(long, value_name = "NS,...", value_delimiter = ',')]
-    pub(crate) govern: Vec<String>,
+    pub govern: Vec<String>,
     /// Permission to see status, placement and counters.
     #[arg(long)]
-    pub(crate) observe: bool,
+    pub observe: bool,
     /// Permission to add a node.
     #[arg(long)]
-    pub(crate) join: bool,
+    pub join: bool,
     /// Permission to do everything, including managing users.
     #[arg(long)]
-    pub(crate) admin: bool,
-    #[command(flatten)]
-    pub(crate) server: Server,
+    pub admin: bool,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct UserRevokeArguments {
+pub struct UserSecretArguments {
+    /// File with the login that `annulus user add` printed; `-` for standard input.
+    #[arg(default_value = "-")]
+    pub file: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub struct PermissionArguments {
+    /// Name of the user.
+    pub name: String,
+    #[command(flatten)]
+    pub granted: PermissionFlags,
+    #[command(flatten)]
+    pub server: Server,
+}
+
+#[derive(Debug, Args)]
+pub struct UserRevokeArguments {
     /// Revoke --admin even from the last administrator.
     #[arg(long, requires = "admin")]
-    pub(crate) force: bool,
+    pub force: bool,
     #[command(flatten)]
-    pub(crate) permissions: PermissionArguments,
+    pub permissions: PermissionArguments,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct UserRotateArguments {
+pub struct UserRotateArguments {
     /// Name of the user.
-    pub(crate) name: String,
+    pub name: String,
     /// How long the old login stays valid.
     #[arg(long, value_name = "TIME", default_value = "24h")]
-    pub(crate) old_for: Span,
+    pub old_for: Span,
     /// Read the new secret from this file, as for `user add`.
     #[arg(long, value_name = "FILE")]
-    pub(crate) secret_file: Option<PathBuf>,
+    pub secret_file: Option<PathBuf>,
     /// How long the new login is valid [default: until the old one would have expired].
     #[arg(long = "for", value_name = "TIME")]
-    pub(crate) valid_for: Option<Span>,
+    pub valid_for: Option<Span>,
     /// The new login never expires.
     #[arg(long, conflicts_with = "valid_for")]
-    pub(crate) no_expiry: bool,
+    pub no_expiry: bool,
     /// Apply --for even to the last administrator.
     #[arg(long, requires = "valid_for")]
-    pub(crate) force: bool,
+    pub force: bool,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct UserDropArguments {
+pub struct UserDropArguments {
     /// Drop even the last administrator.
     #[arg(long)]
-    pub(crate) force: bool,
+    pub force: bool,
     #[command(flatten)]
-    pub(crate) user: NameArguments,
+    pub user: NameArguments,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct InviteArguments {
+pub struct InviteArguments {
     /// How long the invitation is valid.
     #[arg(long = "for", value_name = "TIME", default_value = "1h")]
-    pub(crate) valid_for: Span,
+    pub valid_for: Span,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CertArguments {
+pub struct CertArguments {
     #[command(subcommand)]
-    pub(crate) command: CertCommand,
+    pub command: CertCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum CertCommand {
+pub enum CertCommand {
     /// Print the certificate of the cluster's certificate authority (CA) in PEM format.
     #[command(after_help = "Examples:\n  \
         annulus cert ca > ca.pem\n  \
@@ -202,33 +192,33 @@ pub(crate) enum CertCommand {
         The secret gives access to the whole cluster.")]
     Secret {
         /// Data directory of a local node.
-        #[arg(long, env = "ANNULUS_DATA_DIR", value_name = "DIR", value_parser = super::primary_dir())]
+        #[arg(long, env = "ANNULUS_DATA_DIR", value_name = "DIR", value_parser = crate::common::primary_dir())]
         data_dir: PathBuf,
     },
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CertRotateArguments {
+pub struct CertRotateArguments {
     /// Stop accepting the old secret immediately, and end all invitations. A node that is down during the rotation must be
     /// removed (`annulus replace`) and added again as a new node. Clients on other hosts need new
     /// logins (`annulus user rotate`).
     #[arg(long)]
-    pub(crate) revoke: bool,
+    pub revoke: bool,
     /// Do not ask for confirmation before clients are locked out.
     #[arg(long, short, alias = "force")]
-    pub(crate) yes: bool,
+    pub yes: bool,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct LoginArguments {
+pub struct LoginArguments {
     /// Log in as `operator`, who has all permissions, using the data directory of a local node.
-    #[arg(long, value_name = "DIR", value_parser = super::primary_dir())]
-    pub(crate) data_dir: Option<PathBuf>,
+    #[arg(long, value_name = "DIR", value_parser = crate::common::primary_dir())]
+    pub data_dir: Option<PathBuf>,
     /// Log in as `operator`, using the file that the nodes have as `cluster-secret-file`.
     #[arg(long, value_name = "FILE", conflicts_with = "data_dir")]
-    pub(crate) cluster_secret_file: Option<PathBuf>,
+    pub cluster_secret_file: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) server: Server,
+    pub server: Server,
 }

@@ -4,6 +4,13 @@ use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
 
+/// The remedies for damage that a start with `--accept-loss` can pass.
+pub(crate) const LOST_LOG_REMEDY: &str = "restore a backup, or accept the loss with `serve --accept-loss`; `annulus inspect --verify` lists all damage";
+pub(crate) const MISSING_TABLE_REMEDY: &str = "put the file back, or keep all other records with `serve --accept-loss`; \
+    a cluster then rebuilds the table from other replicas";
+pub(crate) const LOST_EDITS_REMEDY: &str = "replace the node if other replicas are intact, restore a backup, or keep all \
+    readable records with `serve --accept-loss`";
+
 /// Result of an engine operation.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -96,6 +103,19 @@ impl Error {
             remedy: "a running cluster rebuilds the data of a table from other replicas; otherwise, restore a backup; \
                      `annulus inspect --verify` lists all damage",
         }
+    }
+
+    /// Whether the shard opens despite this damage once its loss is accepted.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_acceptable_damage(&self) -> bool {
+        matches!(
+            self,
+            Error::Corrupt {
+                remedy: LOST_LOG_REMEDY | MISSING_TABLE_REMEDY | LOST_EDITS_REMEDY,
+                ..
+            }
+        )
     }
 
     /// Whether the error means that the file does not exist.

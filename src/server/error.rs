@@ -247,15 +247,15 @@ impl NodeError {
     ) -> NodeError {
         match error {
             // Damage that the engine can accept keeps its advice, which preserves more data.
-            annulus_engine::Error::Corrupt { path, offset, what, remedy }
-                if !remedy.contains("--accept-loss") =>
-            {
+            error if error.is_acceptable_damage() => error.into(),
+            annulus_engine::Error::Corrupt { path, offset, what, .. } => {
                 let remedy = match shard_count {
-// Without any shard, the directory no longer identifies its node.
-1 => "start this node with an empty --data-dir and --join, and run `annulus init --replace` \
-                          if its log asks for that".to_owned(),
-_ => format!("move {} out of data-dir, and start once with --accept-loss", dir.display()),
-};
+                    // Without any shard, the directory no longer identifies its node.
+                    1 => "start this node with an empty --data-dir and --join, and run `annulus init --replace` \
+                          if its log asks for that"
+                        .to_owned(),
+                    _ => format!("move {} out of data-dir, and start once with --accept-loss", dir.display()),
+                };
                 NodeError::DamagedReplica { path, offset, what, remedy }
             }
             error => error.into(),

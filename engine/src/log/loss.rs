@@ -81,8 +81,7 @@ pub(super) fn refusal(losses: &[Loss], kept: u64) -> Error {
             first.what,
             extents.join("; ")
         ),
-        remedy: "restore a backup, or accept the loss with `serve --accept-loss`; \
-             `annulus inspect --verify` lists all damage",
+        remedy: crate::error::LOST_LOG_REMEDY,
     }
 }
 

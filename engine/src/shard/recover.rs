@@ -323,7 +323,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
             end.last.0, logged.0
         );
         if on_damage == OnDamage::Refuse {
-            let remedy = "restore a backup, or accept the loss with `serve --accept-loss`";
+            let remedy = crate::error::LOST_LOG_REMEDY;
             return spill.abandon(Error::Corrupt { path: log_dir, offset: 0, what, remedy }).await;
         }
         end.lose_end(&log_dir, what, logged);

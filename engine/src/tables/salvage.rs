@@ -313,7 +313,6 @@ fn refusal(path: PathBuf, doubt: &str) -> Error {
             "an earlier release overwrote edits after the sector size had changed, and the tables \
              do not prove the lost state: {doubt}"
         ),
-        remedy: "replace the node if other replicas are intact, restore a backup, or keep all \
-                 readable records with `serve --accept-loss`",
+        remedy: crate::error::LOST_EDITS_REMEDY,
     }
 }

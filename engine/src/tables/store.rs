@@ -723,8 +723,7 @@ async fn open_table<D: Disk>(
                 path,
                 offset: 0,
                 what: "the table is in the manifest, but its file is missing".to_owned(),
-                remedy: "put the file back, or keep all other records with `serve --accept-loss`; a cluster then \
-                         rebuilds the table from other replicas",
+                remedy: crate::error::MISSING_TABLE_REMEDY,
             });
         }
         opened => opened?,

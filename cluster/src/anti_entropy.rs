@@ -43,6 +43,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use annulus_engine::model::internal::PartitionSet;
 use annulus_engine::model::placement_group::{PLACEMENT_GROUP_BITS, bits_within};
 use annulus_engine::model::seen::{InvalidSeen, SeenSet};
 use annulus_engine::model::{Instant, OriginId, PartitionId, Timestamp};
@@ -50,7 +51,6 @@ use annulus_engine::model::{Instant, OriginId, PartitionId, Timestamp};
 use crate::member::NodeId;
 pub use crate::member::PeerShard;
 use crate::partition_map::PartitionMap;
-use crate::partition_set::PartitionSet;
 use crate::partitioning::Partitioning;
 use crate::timeouts::{ANNOUNCE_NANOS, ANNOUNCE_NANOS_MAX, HEARTBEAT_NANOS};
 use crate::topology::Topology;

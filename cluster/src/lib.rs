@@ -32,7 +32,6 @@ pub mod member;
 pub mod membership;
 pub mod message;
 mod partition_map;
-mod partition_set;
 pub mod partitioning;
 pub mod rebalance;
 mod rebuild;

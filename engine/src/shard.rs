@@ -34,7 +34,6 @@ mod long_reads;
 mod memory;
 mod moment;
 mod notify;
-mod partition_bits;
 mod prefetch;
 mod progress;
 mod range;
@@ -162,7 +161,7 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     /// The last log record that changes a partition's `seen`.
     pub(crate) control_at: Cell<Lsn>,
     /// Partitions in which own writes of an earlier boot epoch may be missing: see `progress.rs`.
-    pub(crate) gaps: RefCell<partition_bits::PartitionBits>,
+    pub(crate) gaps: RefCell<crate::model::internal::PartitionSet>,
     /// The partition in which an open gap was found last.
     pub(crate) open_gap: Cell<Option<PartitionId>>,
     /// Whether a gap may contain a write that a crash has lost: see `progress.rs`.

@@ -8,6 +8,7 @@
 use std::ops::Bound;
 use std::rc::Rc;
 
+use annulus_engine::model::internal::PartitionSet;
 use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{Instant, PartitionId, Timestamp};
 
@@ -15,7 +16,6 @@ use super::handover::{Handover, Round, Signal};
 use super::succession::{LOST, Succession};
 use super::{Announced, BadTrack, Entry, Options, Peer, PeerShard, Replica, Tracking, origin_of};
 use crate::message::{PeerMessage, TrackEntry};
-use crate::partition_set::PartitionSet;
 
 /// A version is a boot epoch and, in this many bits, a count of the changes in it.
 const BOOT_EPOCH_SHIFT: u32 = u64::BITS;

@@ -2,4 +2,5 @@
 
 pub use crate::hedge_delay::HedgeDelay;
 pub use crate::hole::Hole;
+pub use crate::partition_set::PartitionSet;
 pub use crate::seen::spans::Span;

@@ -17,6 +17,7 @@ pub mod internal;
 pub mod items;
 pub mod limits;
 pub mod merge;
+mod partition_set;
 #[doc(hidden)]
 pub mod partition_table;
 pub mod placement_group;

@@ -12,8 +12,8 @@
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
 
-use super::partition_bits::PartitionBits;
 use crate::log::{Control, Lsn};
+use crate::model::internal::PartitionSet;
 use crate::model::partition_table::PartitionTable;
 use crate::model::timestamp::HybridClock;
 use crate::model::{NamespaceId, PartitionId, RecordRef, Timestamp, Token, WallMicros};
@@ -68,7 +68,7 @@ pub(crate) struct Versions {
     partition_bits: u32,
     partitions: PartitionTable<Sequences>,
     /// Partitions whose missing sequences up to `start` are ignored. They include all those of other shards.
-    forgotten: PartitionBits,
+    forgotten: PartitionSet,
     /// This boot epoch uses timestamps above it.
     floor: Timestamp,
     ceiling_stamp: Timestamp,
@@ -88,7 +88,7 @@ impl Versions {
             clock: HybridClock::starting_above(stamp),
             partition_bits,
             partitions: PartitionTable::new(Sequences::after(sequence, FIRST_INCARNATION)),
-            forgotten: PartitionBits::default(),
+            forgotten: PartitionSet::default(),
             floor: stamp,
             ceiling_stamp: stamp,
             ceiling_sequence: sequence,

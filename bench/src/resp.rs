@@ -99,10 +99,6 @@ impl Target for Resp {
         out.extend_from_slice(b"*1\r\n$4\r\nPING\r\n");
     }
 
-    fn scan(&mut self, _id: u32, _key: &[u8], _count: u32, _out: &mut Vec<u8>) -> bool {
-        false
-    }
-
     fn receive(
         &mut self,
         bytes: &[u8],

@@ -95,7 +95,9 @@ pub trait Target {
     /// Ends the read-modify-writes whose reads have completed: no later write depends on these reads.
     fn forget_reads(&mut self) {}
     /// Scans `count` records from the key's position; false if the protocol has no scans.
-    fn scan(&mut self, id: u32, key: &[u8], count: u32, out: &mut Vec<u8>) -> bool;
+    fn scan(&mut self, _id: u32, _key: &[u8], _count: u32, _out: &mut Vec<u8>) -> bool {
+        false
+    }
     /// Writes what the protocol sends once for all requests since the last call. It is called before each write
     /// to the socket.
     #[doc(hidden)]

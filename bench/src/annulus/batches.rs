@@ -129,10 +129,6 @@ impl Target for Batches {
         true
     }
 
-    fn scan(&mut self, _id: u32, _key: &[u8], _count: u32, _out: &mut Vec<u8>) -> bool {
-        false
-    }
-
     fn flush(&mut self, out: &mut Vec<u8>) {
         let Annulus { connection: Some(connection), welcome: Some(welcome), plan, now, .. } =
             &mut self.single

@@ -270,10 +270,6 @@ impl Target for Client {
         self.get(id, write.key, out);
     }
 
-    fn scan(&mut self, _id: u32, _key: &[u8], _count: u32, _out: &mut Vec<u8>) -> bool {
-        false
-    }
-
     fn receive(
         &mut self,
         bytes: &[u8],

@@ -67,10 +67,6 @@ impl Target for Waiting {
         self.resp.delete(id, key, out)
     }
 
-    fn scan(&mut self, _id: u32, _key: &[u8], _count: u32, _out: &mut Vec<u8>) -> bool {
-        false
-    }
-
     fn flush(&mut self, out: &mut Vec<u8>) {
         if std::mem::take(&mut self.has_written) {
             // Without a timeout, the reply comes only when enough replicas have confirmed.

@@ -537,10 +537,6 @@ impl Target for Overloaded {
         }
     }
 
-    fn scan(&mut self, _: u32, _: &[u8], _: u32, _: &mut Vec<u8>) -> bool {
-        false
-    }
-
     fn receive(
         &mut self,
         bytes: &[u8],

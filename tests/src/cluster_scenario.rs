@@ -484,7 +484,10 @@ impl ClusterScenario {
         if !differences.is_empty() {
             return Err(self.report(cluster, "replicas differ after healing", &differences));
         }
-        while !cluster.doubts().is_empty() && cluster.now() < until {
+        // Replicas that have all lost their drives are equal too, but the history has a loss only once it is confirmed.
+        while (!cluster.doubts().is_empty() || cluster.has_unconfirmed_drive())
+            && cluster.now() < until
+        {
             cluster.drive(500 * MS);
         }
         if !cluster.doubts().is_empty() {

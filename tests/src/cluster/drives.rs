@@ -262,6 +262,12 @@ impl SimCluster {
         }
     }
 
+    /// Whether a member runs with an empty drive, and has not disowned the previous one yet.
+    pub(crate) fn has_unconfirmed_drive(&self) -> bool {
+        let mut members = self.member_numbers().into_iter();
+        members.any(|node| self.nodes[node as usize].files.stage == Stage::Unconfirmed)
+    }
+
     /// Whether the shard reports a loss that an operator must accept.
     #[must_use]
     pub fn awaits_operator(&self, node: u32, shard: u32) -> bool {

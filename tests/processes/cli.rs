@@ -751,7 +751,7 @@ fn configuration_precedence_is_flags_environment_file() {
     assert!(ran.stderr.contains("/no/such.toml"), "{}", ran.stderr);
 }
 
-/// A page with such a key after others was too large for a message between nodes.
+/// A page with such a key after others must still fit into a message between nodes.
 #[test]
 #[ignore = "slow"]
 fn export_of_a_cluster_includes_keys_with_large_siblings() {

@@ -358,7 +358,7 @@ fn update_keeps_expiry_deletes_merges_siblings_and_gives_up() {
     assert_eq!(carts.get(b"k").unwrap().unwrap(), b"mm++");
 }
 
-/// The merged value got the namespace's default TTL, so a read made permanent keys expire.
+/// The namespace's default TTL would make a permanent key expire.
 #[test]
 fn get_with_a_resolver_keeps_the_expiry_time() {
     let dir = scratch();
@@ -377,7 +377,7 @@ fn get_with_a_resolver_keeps_the_expiry_time() {
     }
 }
 
-/// The context in the reply covered all siblings, so the client's next write replaced values that it had never read.
+/// The context in the reply covers only the siblings that the client has read or written.
 #[test]
 fn context_of_a_write_does_not_replace_unread_siblings() {
     let dir = scratch();
@@ -416,7 +416,7 @@ fn get_with_a_resolver_does_not_undo_a_delete() {
     assert_eq!(carts.get(b"k"), Ok(None));
 }
 
-/// A duration with the highest bit set was sent as a time in the past, so the put deleted the key.
+/// On the wire, a duration with the highest bit set is a time in the past, which would delete the key.
 #[test]
 fn ttl_above_the_limit_is_refused() {
     let dir = scratch();
@@ -431,7 +431,7 @@ fn ttl_above_the_limit_is_refused() {
     assert_eq!(keys.get(b"k").unwrap().unwrap(), b"old");
 }
 
-/// Later writes of a key were sent only when the pipeline was full, and timed out if its caller was slow.
+/// They would otherwise time out if the caller is slow.
 #[test]
 fn pipeline_sends_later_writes_of_a_key_before_it_is_full() {
     let dir = scratch();
@@ -677,7 +677,7 @@ fn close_ends_the_connections_of_all_handles() {
     });
 }
 
-/// A node that resumed gave the writes in its sockets new timestamps, although their clients had given up.
+/// Their clients have given up, and new timestamps would let them replace later writes.
 #[test]
 fn writes_that_were_abandoned_during_a_pause_are_not_applied() {
     let (dir, port) = (scratch(), free_ports(1, 1));

@@ -297,7 +297,7 @@ fn split_with_wait_returns_when_no_partition_moves() {
     assert_eq!(nodes[0].status()["partitions_left"], 0);
 }
 
-/// Its stored topology no longer lists the node, which made `--standalone` refuse the directory.
+/// Its stored topology does not list the node.
 #[test]
 #[ignore = "slow"]
 fn removed_node_opens_as_a_standalone_node() {

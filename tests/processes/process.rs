@@ -58,7 +58,7 @@ fn signal_thread_sleeps(server: &Server) -> u64 {
     count.unwrap().trim().parse().unwrap()
 }
 
-/// A single node did not sleep while it waited for links to other nodes.
+/// That includes a single node, which has no links to wait for.
 #[test]
 #[ignore = "measures real time"]
 fn idle_node_uses_almost_no_cpu() {
@@ -189,7 +189,7 @@ fn clients_leave_descriptors_for_files_and_the_admin_port() {
     server.terminate();
 }
 
-/// A node took twice its memory: for reads, and for writes that its clients had sent ahead.
+/// That includes reads, and writes that clients have sent ahead.
 #[test]
 #[ignore = "slow"]
 fn large_values_from_many_clients_stay_within_memory() {

@@ -146,7 +146,7 @@ static LINGER: extern "C" fn() = {
     linger
 };
 
-/// `annulus get` printed its value and then died of SIGABRT, when a handshake with another node began during its exit.
+/// A handshake with another node can begin while the program exits.
 #[test]
 fn program_exits_cleanly_during_a_background_connect() {
     if let Some(given) = child::argument() {

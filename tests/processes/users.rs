@@ -385,7 +385,7 @@ fn users_replicate_to_all_nodes_and_joining_needs_permission() {
     assert_eq!(run(&home, ann, &joined, &["get", "k"]).1, "v");
 }
 
-/// The reply waits for the paused node. The connection, which has no login, used to be closed meanwhile.
+/// The reply waits for the paused node. The connection has no login, and must stay open meanwhile.
 #[test]
 #[ignore = "slow"]
 fn first_user_receives_the_login_while_a_node_is_paused() {

@@ -35,7 +35,7 @@ fn puts() -> CallMix {
     }
 }
 
-/// Scaling advice asked for more nodes whenever a sync took longer than `scale-latency`.
+/// More nodes do not shorten a sync, so a sync above `scale-latency` must not cause scaling advice.
 #[test]
 fn sync_time_is_not_counted_as_load() {
     let options =

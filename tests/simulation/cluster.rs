@@ -157,9 +157,7 @@ fn operations_are_reordered_when_ordering_is_disabled() {
     });
 }
 
-/// Nodes join, leave and are replaced, with all other faults. Of these seeds, seed 19 lost a delete
-/// and seed 10 a value when a new owner was filled by a node that did not consider it a replica;
-/// seed 2 waited forever for a force-removed node.
+/// Nodes join, leave and are replaced, with all other faults.
 #[test]
 #[ignore = "slow"]
 fn guarantees_hold_while_nodes_change_and_partitions_move() {
@@ -264,8 +262,7 @@ fn guarantees_hold_while_replicas_move_between_data_centres() {
     assert!(answered > 5_000 && moves > 40, "{answered} {moves}");
 }
 
-/// On a node with several shards, each shard considered the writes of the others lost, so `as_of`
-/// was never known and no tombstone was ever purged.
+/// A shard must not take the writes of the node's other shards for lost, or no tombstone would ever be purged.
 #[test]
 fn shards_all_report_their_freshness() {
     let mut options = ClusterScenario::draw(1).options;
@@ -390,8 +387,7 @@ fn wait_for_start(cluster: &mut SimCluster, node: u32) {
     cluster.resume_clients();
 }
 
-/// A new replica refused writes, votes and forwarded requests until it had the topology of their sender, and an
-/// old replica refused those of a sender that lacked its own.
+/// For a moment, old and new replicas know different topologies, and must accept each other's requests.
 #[test]
 fn growing_to_four_nodes_and_shrinking_fails_no_request() {
     for seed in 0..3 {
@@ -413,8 +409,7 @@ fn growing_to_four_nodes_and_shrinking_fails_no_request() {
     }
 }
 
-/// After its first restart, a node that had joined took the partitions that it had received for incomplete, and did
-/// not vote on their registers until every other node was up.
+/// The partitions that it has received stay complete across its first restart.
 #[test]
 fn joined_node_votes_after_a_restart_while_another_node_is_down() {
     // Small batches: most partitions begin to move after the new node has closed their gaps.
@@ -453,7 +448,7 @@ fn empty_cluster_grows_to_three_nodes_within_three_seconds() {
     }
 }
 
-/// Every shard of the cluster reported to shard 0 of the planner, which limited the size of a cluster.
+/// Connections from every shard of the cluster to the planner would limit the size of a cluster.
 #[test]
 fn planner_has_two_incoming_connections_per_node_after_finalization() {
     for (finalized, per_node) in [(true, 2), (false, 2 + 3)] {
@@ -467,7 +462,7 @@ fn planner_has_two_incoming_connections_per_node_after_finalization() {
     }
 }
 
-/// Other nodes kept forwarding writes to a node until it exited, and could not tell whether it had applied them.
+/// Other nodes stop forwarding writes to a node before it exits.
 #[test]
 fn planned_restart_leaves_no_write_uncertain() {
     for seed in 0..3 {

@@ -144,7 +144,7 @@ fn old_hints_bring_no_deleted_key_back() {
     }
 }
 
-/// The empty shard and the other replicas waited for each other, and no node reported a fault.
+/// The empty shard and the other replicas must not wait for each other without reporting a fault.
 #[test]
 fn drive_lost_before_any_replica_is_complete_can_be_recovered() {
     let mut cluster = SimCluster::new(&with_drives(3));

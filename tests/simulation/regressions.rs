@@ -330,7 +330,7 @@ fn crash_two_while_one_is_down(options: &ClusterOptions) -> SimCluster {
     cluster
 }
 
-/// Both running replicas had a gap that only the third could close, so neither coordinated a write.
+/// Both running replicas have a gap that only the third can close.
 #[test]
 fn siblings_are_written_after_two_crashes_while_a_node_is_down() {
     for seed in SEEDS {

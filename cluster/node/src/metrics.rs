@@ -101,7 +101,7 @@ numbers! {
     logins_refused;
     /// Bytes received from clients.
     received_bytes;
-    /// Bytes sent to clients.
+    /// Bytes sent to clients and other nodes.
     sent_bytes;
     /// Keys and values of acknowledged writes, in bytes.
     user_write_bytes;

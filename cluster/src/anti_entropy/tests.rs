@@ -364,8 +364,7 @@ fn helper_that_has_failed_ranks_last_after_its_back_off() {
     }
 }
 
-/// A node with a new disk was no replica according to an old list of members, then it was one according to
-/// the topology: it never fetched what had been announced to it in between (copies 37).
+/// A node with a new disk can receive announcements before the topology that makes it a replica.
 #[test]
 fn new_replica_fetches_previously_announced_writes() {
     let mut net = Net::new(3, 2);
@@ -486,7 +485,7 @@ fn catch_up_concurrency_depends_on_the_backlog_size() {
     }
 }
 
-/// A new replica fetched 200 partitions per second, even if they were empty.
+/// Empty partitions must not count against the rate limit.
 #[test]
 fn catch_up_of_unknown_size_is_estimated_from_the_last_one() {
     let mut seen = SeenSet::new();
@@ -581,7 +580,7 @@ fn bulk_catch_up_is_followed_by_the_next_without_a_pause() {
     }
 }
 
-/// With a slow log, a new replica made its helper read each partition twice.
+/// With a slow log, the helper would otherwise read each partition twice.
 #[test]
 fn catch_up_is_not_repeated_before_its_adopted_set_is_visible() {
     let mut seen = SeenSet::new();
@@ -818,7 +817,7 @@ fn invalid_announcements_are_refused_entirely() {
     assert!(tracking.promises().all(|(_, promise)| promise == Timestamp::ZERO));
 }
 
-/// A move waited for the next heartbeat of the old replica.
+/// A move must not wait for the next heartbeat of the old replica.
 #[test]
 fn confirmed_topology_is_announced_at_once_and_only_once() {
     let mut net = Net::new(2, 2);

@@ -530,8 +530,8 @@ impl Change for ReadSetup {
     }
 }
 
-/// All nodes crashed when only a former replica had accepted the change to the new ones. Every proposer
-/// then alternated between the two groups forever (scenario `members`, seed 1885153047609396).
+/// All nodes crash when only a former replica has accepted the change. Proposers must not alternate between the two
+/// groups.
 #[test]
 fn reconfiguration_accepted_by_one_old_node_is_completed() {
     let accepted = |version: u64| {

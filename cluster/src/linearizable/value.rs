@@ -549,7 +549,7 @@ mod tests {
         assert_eq!(stored(Some(b"v"), 0, version(5), own).2.len(), 17 + 1);
     }
 
-    /// Values of a single node once lost leading bytes, or could not be read, after it had become a member.
+    /// The values stay readable when the node becomes a member of a cluster.
     #[test]
     fn single_node_values_are_read_without_a_header() {
         let version = (version(5).0, Dot { origin: SINGLE_NODE, sequence: 7 });

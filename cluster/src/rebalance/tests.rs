@@ -229,8 +229,7 @@ fn metadata_placement_is_correct_after_membership_change() {
     }
 }
 
-/// A cluster that had replaced a dead node was left with the two survivors as metadata replicas. It could
-/// not replace the next node that failed.
+/// A replacement also takes over the metadata replica of the lost node.
 #[test]
 fn successively_lost_machines_are_replaced() {
     let lose_three = |rules| {
@@ -297,8 +296,8 @@ fn silent_old_replica_blocks_a_move_until_replaced() {
     assert!(all().all(|it| replicas(it).len() == 3 && !replicas(it).contains(&NodeId(3))));
 }
 
-/// Scenario 800229 of the registers: two of three replicas were replaced shortly after one another. No
-/// majority of the three could agree on a key any more, so the move of its partition never ended.
+/// Two of three replicas are replaced shortly after one another. The move of the partition must end without their
+/// votes.
 #[test]
 fn survivors_agree_when_most_replicas_are_replaced() {
     let mut map = founded(6);

@@ -327,8 +327,7 @@ fn released_segments_are_recycled_without_their_records() {
     });
 }
 
-/// A segment was extended for a long record, the sync of that failed, and the log was opened again and recycled it.
-/// Its header got the length that was not durable, and after a crash the log was refused as cut short.
+/// The sync of an extension can fail. A header with that length would make the log look cut short after a crash.
 #[test]
 fn recycled_segment_does_not_rely_on_unsynced_extension() {
     for seed in 0..20 {

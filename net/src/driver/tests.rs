@@ -344,7 +344,6 @@ fn paused_connection_delivers_nothing_and_loses_nothing() {
     server.stop();
 }
 
-/// Each connection took all that its socket had before its pause took effect.
 #[test]
 fn many_paused_connections_leave_their_bytes_in_the_sockets() {
     let (sender, held) = std::sync::mpsc::channel();

@@ -508,7 +508,7 @@ fn two_shards(listener: TcpListener, boot_epoch: u64) -> [Side; 2] {
     [zero, Side::start_in(peer_info(2, 1, 2, boot_epoch), None, Vec::new(), mesh)]
 }
 
-/// The node counted as up, so requests that were lost with the link waited for their deadline.
+/// The node still counts as up, but the requests on that link are lost.
 #[test]
 fn broken_link_is_reported_while_another_stays_up() {
     let (listener, address) = listener();

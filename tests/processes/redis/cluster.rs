@@ -157,8 +157,7 @@ fn wait_reports_only_replicas_that_the_write_level_requires() {
     eventually("the weakest database counts", PATIENCE, || client.line("WAIT 1 0") == ":0");
 }
 
-/// The reply used to exceed the largest message between nodes, so the key's first replica applied the write and dropped
-/// the reply.
+/// The reply exceeds the usual size of a message between nodes.
 #[test]
 #[ignore = "slow"]
 fn write_with_a_large_reply_is_applied_once_through_every_node() {
@@ -263,7 +262,6 @@ fn scan_page(client: &mut Client, cursor: &str, found: &mut Vec<String>) -> Stri
     next
 }
 
-/// A client with an outdated map used to get the keys of only some slots without an error.
 #[test]
 #[ignore = "slow"]
 fn cluster_client_with_an_outdated_map_lists_all_keys_and_is_redirected() {
@@ -461,7 +459,7 @@ fn nodes_can_list_only_their_own_slots_and_never_redirect() {
     assert_eq!((0..3).map(|node| count_keys(&mut connect(node))).sum::<usize>(), 100);
 }
 
-/// The last node used to leave its keys to a node that had already replied with only its own slots.
+/// No node may leave its keys to one that has already replied with only its own slots.
 #[test]
 #[ignore = "slow"]
 fn cluster_listing_is_complete_if_a_node_stops_or_restarts_between_replies() {

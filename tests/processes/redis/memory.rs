@@ -67,8 +67,7 @@ fn large_commands_share_the_message_memory() {
     });
 }
 
-/// All writes of an MSET were begun at once. Where they were more than the memory of their shard takes, it was refused
-/// with TRYAGAIN however often it was repeated.
+/// The writes of an MSET can exceed the memory of their shard, so they cannot all begin at once.
 #[test]
 fn mset_larger_than_memtables_is_throttled_not_refused() {
     for durability in ["sync", "periodic"] {
@@ -86,7 +85,7 @@ fn mset_larger_than_memtables_is_throttled_not_refused() {
     }
 }
 
-/// As `redis-cli --pipe` sends them. Half of them were refused, because each began without waiting for the others.
+/// As `redis-cli --pipe` sends them.
 #[test]
 fn large_pipelined_values_are_throttled_not_refused() {
     let dir = scratch();
@@ -103,7 +102,6 @@ fn large_pipelined_values_are_throttled_not_refused() {
     (100..500).for_each(|key| assert_eq!(client.reply().unwrap(), "+OK", "{key}"));
 }
 
-/// Every reply was made at once: the node took a gigabyte, and then closed the connections.
 #[test]
 #[ignore = "slow"]
 fn large_pipelined_replies_stay_within_memory() {

@@ -45,7 +45,6 @@ fn expect_refused_transaction(client: &mut Client, commands: &[&str]) {
     client.expect_replies("EXEC", "-EXECABORT Transaction discarded because of previous errors.");
 }
 
-/// The permitted commands of a transaction over several keys used to be applied.
 #[test]
 fn transaction_with_a_forbidden_command_applies_nothing() {
     let dir = scratch();

@@ -172,7 +172,7 @@ mod tests {
         }
     }
 
-    /// Seed 1892000000000167 of `drives`: the surviving replica had only an attempt that was never chosen.
+    /// The surviving replica may have only an attempt that was never chosen.
     #[test]
     fn write_may_get_a_second_version_only_if_its_key_reverts() {
         let version = |node| Version {

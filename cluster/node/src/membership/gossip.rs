@@ -364,8 +364,7 @@ mod tests {
         assert_eq!(peer_statuses, [healthy, suspected, suspected, down]);
     }
 
-    /// Another shard of the node may have applied a new topology while this one was still opening. Found by
-    /// the swarm (members 3845).
+    /// Another shard of the node may apply a new topology while this one is still opening.
     #[test]
     fn node_removed_during_startup_has_no_membership_state() {
         let others = [1, 2].map(|id| NodeInfo {

@@ -230,8 +230,7 @@ fn write_succeeds_on_two_acks_and_still_counts_the_third() {
     assert_eq!(op.acks().total, 3);
 }
 
-/// A client that has three acknowledgements may read from any one replica, even if the replicas have
-/// changed meanwhile (seed 11 of the `members` scenario).
+/// A client that has three acknowledgements may read from any one replica, even if the replicas have changed meanwhile.
 #[test]
 fn moving_partition_reports_the_lower_ack_count() {
     let need = need(3, 2, 2, 2, false);

@@ -15,9 +15,8 @@ fn accepted(stamp: u64) -> AcceptedState {
     AcceptedState { purged: Timestamp::ZERO, head: Some(head) }
 }
 
-/// Seed 2565 of the register scenarios: a partition returned to a replica that had held it before and
-/// still had its purge floor. So it took a tombstone of the others for one that was purged here, did not
-/// merge it, and no catch-up that brought it made progress.
+/// A partition can return to a replica that still has its old purge floor. Its catch-up ends only if it merges the
+/// tombstone.
 #[test]
 fn late_tombstone_is_merged_even_if_purgeable() {
     let replicas = [NodeId(1), NodeId(2), NodeId(3)];
@@ -49,8 +48,7 @@ fn late_tombstone_is_merged_even_if_purgeable() {
     assert_eq!(out, [Step::Learn(NodeId(2)), Step::End(Ended::Mended)]);
 }
 
-/// Seed 1234 of the register scenarios: a read that found the replicas different requested the value,
-/// took a late head, the reply to its first request, for the reply, and returned "absent".
+/// The reply to the first request of a read can arrive after the request for the value, and contains no value.
 #[test]
 fn late_header_reply_does_not_satisfy_a_value_request() {
     let replicas = [NodeId(1), NodeId(2), NodeId(3)];
@@ -102,7 +100,7 @@ fn late_header_reply_does_not_satisfy_a_value_request() {
     assert_eq!(out, [Step::End(read)]);
 }
 
-/// Such a write waited for its deadline, and so did all later operations on its key.
+/// Later operations on the key would otherwise wait for its deadline too.
 #[test]
 fn write_to_all_replicas_ends_once_a_replica_has_failed() {
     let replicas = [NodeId(1), NodeId(2), NodeId(3)];

@@ -212,9 +212,7 @@ fn permanent_gap_costs_one_run() {
     assert_eq!(seen.of(OriginId(1)).base_stamp(), stamp(dot(1, 500)));
 }
 
-/// Scenario 1885172919175867 of the cluster: a node lost its disks and had its clock set back. Its
-/// writes before it received messages from other nodes had earlier timestamps than its lost writes,
-/// and other nodes never fetched them.
+/// A node that has lost its disks can have its clock set back. Other nodes must fetch its new writes all the same.
 #[test]
 fn replacement_directory_may_use_earlier_timestamps() {
     let needy = seen_in_order((1..=9).map(|sequence| dot(1, sequence)));

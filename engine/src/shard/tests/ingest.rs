@@ -321,7 +321,7 @@ fn queue_small_partitions() -> (World, TestShard, [Vec<Record>; 6], [Ingest; 6])
     (world, shard, all, ingests)
 }
 
-/// A table for each partition made a join slower than the log.
+/// A table for each partition would make a join slower than the log.
 #[test]
 fn adjacent_small_partitions_share_a_table_and_survive_a_crash_at_any_point() {
     let (world, shard, all, ingests) = queue_small_partitions();

@@ -99,8 +99,7 @@ fn poisoned_shard_serves_reads_and_writes_after_reopening() {
     expected.check(&world, &third);
 }
 
-/// Found by seed 5611 of the cluster scenarios: in `periodic` mode a full disk made a single node
-/// lose acknowledged and visible writes without a crash.
+/// In `periodic` mode, only a crash may lose visible writes. A full disk may not.
 #[test]
 fn acknowledged_periodic_writes_survive_a_log_failure() {
     let mut world = World::new();

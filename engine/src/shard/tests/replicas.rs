@@ -293,9 +293,7 @@ fn skipped_sequences_are_missing_only_if_others_have_them() {
     }
 }
 
-/// Found by seed 700002366 of the cluster scenarios: two nodes issued the same timestamp. The
-/// greater dot wins, but a replica that had it in a table, and the other one in memory, did not
-/// search the table.
+/// Two nodes can issue the same timestamp, so a record in memory does not end the search of the tables.
 #[test]
 fn greater_dot_breaks_timestamp_ties_in_any_location() {
     for is_flushed in [false, true] {
@@ -312,14 +310,9 @@ fn greater_dot_breaks_timestamp_ties_in_any_location() {
     }
 }
 
-/// Found by seed 17261 of the cluster scenarios: a write is sent to other replicas before it is on
-/// this disk. The first write after a start had a sequence above a ceiling that was not durable
-/// yet; after a crash at that point its dot was reissued for another value. Replicas that had seen
-/// the first write took the second for replaced: an acknowledged sibling was lost. In `periodic`
-/// mode this could happen during a whole window. Also, if the shard then restarted and was stopped
-/// cleanly before other replicas had reported which lost writes they had, the next start continued
-/// as if nothing had been lost (seed 3994). A node without other replicas did so after every clean
-/// stop (seed 700000009), and may have some after its next start.
+/// A write is sent to other replicas before it is on this disk. If its dot were issued again after a crash, they would
+/// take the second value for replaced. That also holds after a clean stop that precedes their reports, and for a node
+/// that has no other replicas yet.
 #[test]
 fn dot_is_not_reused_when_the_disk_loses_the_write() {
     for (periodic, alone) in [(false, false), (true, false), (false, true), (true, true)] {
@@ -394,10 +387,8 @@ fn reopened_shard_that_has_got_other_replicas_does_not_void_a_lost_write() {
     assert!(losses > 0);
 }
 
-/// Found by seed 3693 of the cluster scenarios. After a crash everything up to the reserved ceiling
-/// is void, and contexts include it. A clean close lost that information, and sequences continued
-/// where the log ended: such a context was refused because it covered writes that were never made,
-/// and would have covered the next million writes of the partition unseen.
+/// After a crash, everything up to the reserved ceiling is void, and contexts include it. Sequences must continue above
+/// that ceiling, or such a context would cover later writes.
 #[test]
 fn contexts_issued_after_a_crash_survive_a_clean_restart() {
     let mut world = World::new();
@@ -518,8 +509,7 @@ fn replicas_converge_and_store_the_entries_of_replaced_siblings() {
     }
 }
 
-/// Found by seed 1885153047609551 of the `members` scenarios: if a table might have had a newer
-/// record, the one in memory was copied in pieces, and a key with many siblings was read as empty.
+/// The record in memory is copied if a table may have a newer one. A state in pieces would be read as empty.
 #[test]
 fn large_state_stays_contiguous_after_a_disk_lookup() {
     let mut world = replicated();

@@ -73,8 +73,7 @@ fn history(count: u64) -> History {
     History { edits, layouts }
 }
 
-/// Regression test, found by seed 22 of the test with several faults: an append failed, its edit was
-/// readable all the same, the next open built on it, and a power failure lost it below later edits.
+/// The edit of a failed append can be readable without being durable. A power failure would lose it below later edits.
 #[test]
 fn open_syncs_the_manifest_before_appending() {
     for seed in 0..20 {

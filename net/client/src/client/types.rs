@@ -39,12 +39,12 @@ pub struct ClientOptions {
     pub cluster: u128,
     /// Seed of the back-off; `None` for a random one. Idempotency IDs never depend on it.
     pub seed: Option<u64>,
-    /// Maximum retries, in percent of successes; below format version 5, hedges count too. Default 10.
+    /// Maximum retries, in percent of successes. Default 10.
     pub retry_percent: u32,
-    /// Budget of [hedges](crate#hedges): this many for 250 answered requests, or below format version 5 for 100 reads.
+    /// Budget of [hedges](crate#hedges): this many for 250 answered requests, or below format version 5 for 100.
     /// Default 5; 0 turns hedges off.
     pub hedge_percent: u32,
-    /// Least time after which a request is hedged. Default 1 ms; from format version 5 on, at least 2 ms are used.
+    /// Least time after which a request is hedged. Default 1 ms; at least 2 ms are used.
     pub hedge_after_min: Duration,
     /// Least time without an answer after which a node is suspected. Above that, it is suspected
     /// when an answer takes more than eight times as long as usual. Default 50 ms.

@@ -186,7 +186,7 @@ fn unanswered_hello_is_a_lost_connection() {
     assert_eq!(pair.client.handle_timeout(LATER, &mut |_| {}), Err(Lost::NoWelcome));
 }
 
-/// Regression: with the admin port, or the port for other nodes, the error was about checksums.
+/// The admin port and the peer port must not cause an error about checksums.
 #[test]
 fn wrong_port_error_names_the_correct_port() {
     for answer in [&b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n"[..], &[0xA5; 64]] {

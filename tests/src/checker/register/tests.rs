@@ -138,8 +138,7 @@ fn deletes_and_conditions_are_checked() {
     assert!(!allowed(&both(written(2))));
 }
 
-/// Scenarios 1885172856258894 and 1885172856260162 of the registers: two of three replicas were
-/// force-removed at once, and the third had an older value.
+/// Two of three replicas can be force-removed at once, while the third has an older value.
 #[test]
 fn old_value_may_return_only_if_most_replicas_are_lost() {
     let calls = [

@@ -61,8 +61,7 @@ use crate::metadata::namespaces::{self, Settings};
 use crate::metadata::upgrade::Feature;
 use crate::metrics::NodeSnapshot;
 
-/// The node may have been removed while it was away. Found by the swarm (members 4345): such a node served a
-/// read from its own data, though three others had acknowledged a later write.
+/// The node may have been removed while it was down, so its own data can lack acknowledged writes.
 #[test]
 fn starting_node_serves_after_receiving_the_settings() {
     let mut cluster = Cluster::apart(3);
@@ -141,8 +140,7 @@ fn metadata_minority_blocks_namespace_changes_but_not_writes() {
     assert!(cluster.nodes.iter().all(|node| node.services.schema.borrow().by_name("a").is_none()));
 }
 
-/// With one replica, which was away, the coordinator wrote the record to its own disk and reported that the
-/// replica had it.
+/// The coordinator's own disk does not count as that replica.
 #[test]
 fn strict_write_is_refused_while_its_only_replica_is_down() {
     let mut cluster = Cluster::new(3);
@@ -161,8 +159,7 @@ fn strict_write_is_refused_while_its_only_replica_is_down() {
     assert!(refused > 0 && statuses.get(&Status::OK) == Some(&(40 - refused)), "{statuses:?}");
 }
 
-/// While a node joined, one request in some hundred thousand was forwarded among nodes with different
-/// topologies until it was refused.
+/// Nodes with different topologies could otherwise forward a request until it is refused.
 #[test]
 fn last_forwarding_hop_coordinates_the_request() {
     let mut cluster = Cluster::new(5);
@@ -184,7 +181,6 @@ fn last_forwarding_hop_coordinates_the_request() {
     assert_eq!(status, Status::OK);
 }
 
-/// Regression: clients waited for their deadline although the node was known to be dead.
 #[test]
 fn request_forwarded_to_a_lost_node_fails_immediately() {
     let flags = OperationFlags::default();
@@ -228,8 +224,7 @@ fn forwarded_write_is_dropped_if_its_sender_gave_up_during_a_pause() {
     assert_eq!(cluster.put(to, 0, key, flags).0, Status::OK);
 }
 
-/// The read waited for the value of that replica alone. A value that arrived after the answer was also ignored, so the
-/// read delayed a stop until its deadline, and then counted as a failure of the replica.
+/// Another replica supplies the value. A value that arrives after the answer still ends its request.
 #[test]
 fn read_survives_a_replica_that_pauses_between_its_digest_and_its_value() {
     let (mut cluster, flags) = (Cluster::new(3), OperationFlags::default());
@@ -252,7 +247,7 @@ fn read_survives_a_replica_that_pauses_between_its_digest_and_its_value() {
     assert!(cluster.nodes[0].server.replication.is_idle());
 }
 
-/// The end of a connection overtook the last reply, which travels on another one, so the write ended as uncertain.
+/// The end of a connection can overtake the last reply, which travels on another one.
 #[test]
 fn stopping_node_is_idle_only_after_its_replies_were_received() {
     let mut cluster = Cluster::new(5);
@@ -287,7 +282,7 @@ fn unsent_request_for_a_lost_node_goes_to_another_node() {
     }
 }
 
-/// A replica that had not stored the new schema yet refused the write, which failed as `MAY_BE_APPLIED`.
+/// A replica that lacks the schema would refuse the write, whose outcome would then be unknown.
 #[test]
 fn write_to_new_namespace_waits_for_schema_at_its_replicas() {
     let mut cluster = Cluster::new(3);
@@ -330,7 +325,7 @@ fn forwarded_request_fails_immediately_on_disconnect() {
     assert_eq!(cluster.wait(1, request).0, Status::NOT_FOUND);
 }
 
-/// Each replica counted a client's write as its own: three for one.
+/// Only the coordinator counts a write, not its replicas.
 #[test]
 fn client_requests_are_counted_once_in_a_cluster() {
     let mut cluster = Cluster::new(4);
@@ -408,7 +403,7 @@ fn status_waits_only_briefly_for_a_paused_node_that_is_known_to_be_down() {
     assert!(cluster.executor.runtime().now().nanos_since(began) < 200 * MS);
 }
 
-/// A drain records this epoch. Without it, a node that restarted at once stayed drained.
+/// A drain records this epoch. Without it, a node that restarts at once would stay drained.
 #[test]
 fn boot_epoch_of_a_node_is_known_before_its_gossip_arrives() {
     let mut cluster = Cluster::apart(2);
@@ -424,7 +419,6 @@ fn boot_epoch_of_a_node_is_known_before_its_gossip_arrives() {
     assert_eq!(known(&cluster), Some(1));
 }
 
-/// Every node sent the whole schema to every other node, however large the cluster and the schema were.
 #[test]
 fn schema_is_not_repeated_to_nodes_that_have_it() {
     for level in [Feature::SchemaNotices.level() - 1, Feature::SchemaNotices.level()] {
@@ -610,8 +604,7 @@ fn reopened_shard_queries_all_nodes_before_closing_its_gap() {
     assert!(lag.is_some_and(|lag| lag < 2_000), "{lag:?}");
 }
 
-/// Found by the swarm (members 1885153047609758): a node lost a write in a crash, and after its restart a
-/// replica reported that it did not have it. Then the write arrived there, and stayed on that replica alone.
+/// After its restart, the origin treats the write as lost. It would stay on this replica alone.
 #[test]
 fn write_from_an_old_boot_epoch_is_refused() {
     let mut cluster = Cluster::new(3);
@@ -650,7 +643,7 @@ fn write_from_an_old_boot_epoch_is_refused() {
     assert!(takes(2, &write), "only its life was wrong");
 }
 
-/// The address was dropped until it came again, 10 s later. Meanwhile the node's clients had nobody to fail over to.
+/// The next announcement follows 10 s later, and clients need the address to fail over.
 #[test]
 fn client_address_received_before_link_is_up_is_kept() {
     let mut cluster = Cluster::apart(2);

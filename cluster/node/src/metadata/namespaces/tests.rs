@@ -218,8 +218,7 @@ fn replication_change_applies_to_all_namespaces_of_a_group() {
     assert_eq!(schema.set("default,x", &both), Err(Refusal::NotFound("x".into())));
 }
 
-/// A node that was a replica only for a namespace with more replicas had seen the writes of one with fewer,
-/// but had none of its records. Once it became a replica of that one as well, it reported them as absent.
+/// A node that is a replica of one group must not count as having seen the writes of another, whose records it lacks.
 #[test]
 fn replication_change_moves_no_partitions_of_other_groups() {
     let mut schema = in_two_data_centres();

@@ -472,7 +472,7 @@ mod tests {
         }
     }
 
-    /// Any successful status used to confirm the write of the new key, and RENAME then deleted the old key.
+    /// RENAME deletes the old key after this response.
     #[test]
     fn transfer_accepts_only_a_write_response_from_another_node() {
         let values = one_value();
@@ -532,7 +532,7 @@ mod tests {
         }
     }
 
-    /// The body of the failure used to be decoded as a page.
+    /// The body of a failure must not be decoded as a page.
     #[test]
     fn scan_reports_the_failure_of_another_node() {
         let mut step = Step::Walk(Box::new(Walk::new(Verb::Dbsize, NamespaceId(0), 0)));

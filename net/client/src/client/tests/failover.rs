@@ -138,7 +138,7 @@ fn client_avoids_a_paused_node_and_returns_to_it() {
     });
 }
 
-/// Abandoned requests filled the window, so no reply became overdue, and every call waited for room until its deadline.
+/// Abandoned requests can fill the window, and then no reply becomes overdue.
 #[test]
 fn client_avoids_a_paused_node_whose_window_is_full() {
     let cluster = Cluster::with_window(3, 1);
@@ -156,7 +156,7 @@ fn client_avoids_a_paused_node_whose_window_is_full() {
     });
 }
 
-/// Every request went to the first replica and was retried elsewhere, until the budget of ten retries was used up.
+/// Retrying each request elsewhere would use up the budget.
 #[test]
 fn client_avoids_a_node_that_is_cut_off_from_the_others() {
     let cluster = Cluster::start();

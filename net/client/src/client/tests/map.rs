@@ -84,7 +84,7 @@ fn stale_map_is_refreshed_once_and_requests_follow_it() {
     until("the others are connected", || connected() == [2, 3]);
 }
 
-/// A client that had connected while the cluster started knew one node, and waited for it when it was paused.
+/// A client that connects while the cluster starts knows only one node, and cannot fail over.
 #[test]
 fn incomplete_map_is_refreshed_without_jitter() {
     let cluster = Moving::start();

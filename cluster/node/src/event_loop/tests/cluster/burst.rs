@@ -92,8 +92,7 @@ fn burst_is_not_refused_after_one_slow_interval() {
     assert_all(&mut cluster, &[puts, gets].concat(), Status::OK);
 }
 
-/// Found by the swarm (availability 3000150): the few scans were the only throughput of the read stage, but every task
-/// counted as its queue.
+/// Only tasks that read count as the queue of the read stage.
 #[test]
 fn scan_is_not_refused_because_of_tasks_that_wait_for_something_else() {
     let mut cluster = Cluster::new(3);
@@ -218,7 +217,7 @@ fn write_that_has_waited_through_a_pause_does_not_begin() {
     assert_eq!(stored(&cluster, 1, 0, &keys[..1]), 0);
 }
 
-/// Such writes failed with BUSY, or as MAY_BE_APPLIED if the memtables of the other replicas were full.
+/// Full memtables on any replica delay a write, and do not fail it.
 #[test]
 fn burst_that_exceeds_the_memtables_waits_for_slow_flushes() {
     let (keys, value) = (keys(BURST), [7; 3000]);

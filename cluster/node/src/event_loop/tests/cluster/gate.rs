@@ -152,7 +152,7 @@ fn every_kind_of_request_is_refused_at_once_for_the_reasons_of_its_kind() {
     }
 }
 
-/// An export through a node that had just restarted failed midway, at the first shard whose links were not up yet.
+/// The shards of a node open their links at different times.
 #[test]
 fn requests_wait_for_the_links_of_a_node_that_has_just_started() {
     for count in [3, 5] {
@@ -174,7 +174,6 @@ fn requests_wait_for_the_links_of_a_node_that_has_just_started() {
 }
 
 /// A node that starts takes the first announcement of each replica for a restart, and discards that replica's votes.
-/// The operations that were in progress then failed for lack of a majority.
 #[test]
 fn linearizable_operations_outlast_the_first_announcement_of_a_replica() {
     let (mut cluster, locks) = running(3);
@@ -276,7 +275,7 @@ fn waiting_request_does_not_begin_under_a_newer_schema() {
     assert_eq!(cluster.get(1, 0, "k", PLAIN).0, Status::NOT_FOUND);
 }
 
-/// Each check of the waiting requests was due at once, by the time of the loop iteration, so the shard hung.
+/// The next check of the waiting requests must not be due within the same loop iteration.
 #[test]
 fn slow_loop_iteration_ends_while_a_request_waits() {
     let (mut cluster, _) = starting(3);

@@ -20,7 +20,7 @@ fn set_members(nodes: &mut [Node], ids: std::ops::RangeInclusive<u32>) {
     nodes.iter().for_each(|node| node.services.set(schema.clone()));
 }
 
-/// The members dropped such requests, so the last writes through a decommissioned node had an unknown outcome.
+/// Without a reply, the last writes through a decommissioned node would have an unknown outcome.
 #[test]
 fn request_forwarded_by_a_removed_node_is_refused_at_once() {
     let is_forwarded = |key: &String| {
@@ -37,7 +37,7 @@ fn request_forwarded_by_a_removed_node_is_refused_at_once() {
     }
 }
 
-/// The replicas refused the old topology after 300 ms, so the writes that waited for a flush failed as MAY_BE_APPLIED.
+/// A write can wait for a flush for longer than the change of the topology takes.
 #[test]
 fn replicas_accept_the_old_topology_until_slow_writes_have_ended() {
     for (mode, slow) in [(Mode::Lww, 1..3), (Mode::Siblings, 1..3), (Mode::Siblings, 0..1)] {

@@ -83,7 +83,7 @@ fn set_wins_over_a_change_that_a_node_with_a_fast_clock_has_made() {
     assert_eq!(response::ReadReply::decode(&body).unwrap().values[0].value.to_vec(), b"last");
 }
 
-/// The change used to go to node 3, whose refusal then counted against node 2.
+/// The change must not go to node 3, whose refusal would count against node 2.
 #[test]
 fn unsent_redis_change_does_not_count_against_its_node() {
     let (mut cluster, key) = cluster_and_key();

@@ -117,7 +117,7 @@ fn scan_at_a_stale_replica_returns_every_acknowledged_write() {
     }
 }
 
-/// The empty replica and the stale one used to form a majority.
+/// The empty replica and the stale one must not form a majority.
 #[test]
 fn linearizable_scan_does_not_count_a_replica_that_lost_its_disk() {
     let (mut cluster, id, expected) = with_stale_replica(Mode::Linearizable);

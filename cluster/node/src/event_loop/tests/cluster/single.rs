@@ -38,7 +38,7 @@ fn read(cluster: &mut Cluster, at: u32, key: &str) -> (Vec<u8>, Version) {
     (value.value.to_vec(), value.version)
 }
 
-/// Nodes of a cluster took the first bytes for a header: values were truncated, or refused by all others.
+/// A value of a single node has no header, so its first bytes must not be taken for one.
 #[test]
 fn single_node_data_is_readable_and_writable_on_all_nodes() {
     let mut cluster = Cluster::new(3);

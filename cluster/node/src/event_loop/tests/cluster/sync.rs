@@ -33,9 +33,8 @@ fn put_here(cluster: &Cluster, node: usize, value: &[u8], context: Option<&Conte
     })
 }
 
-/// Found by the swarm (namespaces 1885152048316814): a key was written while its page was built. It was
-/// stored without the version vector of the partition at that time, and sent with an older one. So the other
-/// replica kept what the write had replaced.
+/// A key that is written while its page is built is stored without the partition's version vector. With an older
+/// vector, the other replica would keep what the write has replaced.
 #[test]
 fn key_written_during_sync_page_is_sent_with_its_full_state() {
     let mut cluster = Cluster::new(3);

@@ -9,6 +9,7 @@
 mod cycles;
 mod manual;
 mod public_items;
+mod sizes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -41,6 +42,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("annulus-commit", &[]),
     ("annulus-admin", &["annulus-engine", "annulus-net", "annulus-node"]),
     ("annulus-config", &["annulus-engine", "annulus-net", "annulus-node", "annulus-tuning"]),
+    ("annulus-arguments", &["annulus-net", "annulus-node", "annulus-config"]),
     (
         "annulus-server",
         &[
@@ -66,6 +68,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "annulus-tuning",
             "annulus-admin",
             "annulus-config",
+            "annulus-arguments",
             "annulus-server",
             "annulus-bench",
             "annulus-commit",

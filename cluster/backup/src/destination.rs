@@ -19,6 +19,7 @@ use annulus_net::wire::status::{Class, Status};
 use annulus_net::wire::{Condition, Level, OperationFlags, Ttl, scan};
 use annulus_node::commands::{AdminCommand, Command, ItemsCreation, NsChange, QuotaChange};
 use annulus_node::metadata::namespaces::{Mode, QuotaSettings, Refusal, Settings};
+use futures_util::future::try_join_all;
 use serde_json::Value;
 
 use super::cluster::monotonic_now;
@@ -292,13 +293,11 @@ pub(super) async fn check_markers(
     destinations: impl Iterator<Item = &Destination>,
     run: &str,
 ) -> Result<()> {
-    let (mut changed, mut has_written) = (Vec::new(), false);
-    for destination in destinations {
-        has_written |= destination.has_written.get();
-        if !destination.is_own(run).await? {
-            changed.push(destination.namespace.name());
-        }
-    }
+    let destinations = Vec::from_iter(destinations);
+    let are_own = try_join_all(destinations.iter().map(|it| it.is_own(run))).await?;
+    let changed = destinations.iter().zip(are_own).filter(|(_, is_own)| !is_own);
+    let changed = Vec::from_iter(changed.map(|(it, _)| it.namespace.name()));
+    let has_written = destinations.iter().any(|it| it.has_written.get());
     match changed.first() {
         None => Ok(()),
         Some(_) if has_written => Err(interference_error(&changed)),

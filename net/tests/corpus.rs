@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use annulus_engine::model::{NamespaceId, Token, TokenRange};
 use annulus_net::internal::{Entry, Limits, Record, Snapshot, Value, assert_payload_bounded};
 use annulus_net::wire::hello::Hello;
-use annulus_net::wire::internal::Watch;
+use annulus_net::wire::internal::{Watch, WatchKind};
 use annulus_net::wire::request::{Admin, Outgoing};
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::{
@@ -49,8 +49,16 @@ fn good_bodies() -> Vec<(&'static str, u8, Vec<u8>)> {
     let batch = [get, put, delete];
     let range = TokenRange::FULL;
     let scan = Scan { namespace, count_max: 3, bytes_max: 0, flags: 1, range, after: b"a" };
-    let watch =
-        Watch { token, namespace, key, flags: options.flags, version: None, wait_ms: 9 }.to_vec();
+    let watch = Watch {
+        token,
+        namespace,
+        key,
+        flags: options.flags,
+        version: None,
+        wait_ms: 9,
+        kind: WatchKind::Queue { waiter: 1, waited_us: 2 },
+    }
+    .to_vec();
     let options = WriteOptions { flags: OperationFlags::ADD, ..options };
     let add = Put { token, namespace, key, value: (&[1; 8]).into(), ttl: Ttl::Millis(9), options };
     let requests = [

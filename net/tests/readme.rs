@@ -28,7 +28,7 @@ use annulus_net::wire::hello::{
     FEATURE_GROWTH, Hello, Limits, Mode, NamespaceInfo, Node, NodeLocation, Replica, Run, VERSION,
     Welcome,
 };
-use annulus_net::wire::internal::Watch;
+use annulus_net::wire::internal::{Watch, WatchKind};
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
 use annulus_net::wire::range::Selection;
 use annulus_net::wire::request::{Admin, Outgoing};
@@ -282,6 +282,7 @@ fn conversation() -> BTreeMap<String, (u64, Vec<u8>)> {
         flags: plain.flags,
         version: Some(version(6)),
         wait_ms: 500,
+        kind: WatchKind::Plain,
     };
     let watch = watch.to_vec();
     let requests: [(&str, Outgoing<'_>); 20] = [

@@ -19,6 +19,9 @@ pub const PRESENT: u16 = 1 << 0;
 pub const OWN_CLOCK: u16 = 1 << 1;
 /// Flag: `after` and the reply begin with [`Exceptions`], and [`PRESENT`] leaves out the nodes that the reply names.
 pub const EXCEPTIONS: u16 = 1 << 2;
+/// Flag, with [`EXCEPTIONS`] in a linearizable namespace: a reader whose reach has passed `present` also has the
+/// acknowledged writes of the missing nodes.
+pub const MAJORITY: u16 = 1 << 4;
 /// Most token ranges of a request.
 pub const RANGES_MAX: usize = 1024;
 
@@ -202,7 +205,7 @@ impl RingPosition {
 /// | 0      | 4    | namespace   | ID of the namespace                                               |
 /// | 4      | 4    | wait_ms     | how long the server may wait for a change                         |
 /// | 8      | 4    | bytes_max   | target size of the page; 0: the server's limit                    |
-/// | 12     | 2    | flags       | [`PRESENT`], [`OWN_CLOCK`], [`EXCEPTIONS`]                        |
+/// | 12     | 2    | flags       | [`PRESENT`], [`OWN_CLOCK`], [`EXCEPTIONS`], [`MAJORITY`]          |
 /// | 14     | 2    | range_count | 1 to [`RANGES_MAX`]                                               |
 /// | 16     | 2    | prefix_size | bytes of `prefix`                                                 |
 /// | 18     | 2    | after_size  | bytes of `after`                                                  |
@@ -247,8 +250,11 @@ impl ChangesRequest {
         let [range_count, prefix_size, after_size] =
             [reader.u16()?, reader.u16()?, reader.u16()?].map(usize::from);
         reader.reserved(4)?;
-        if flags & !(PRESENT | OWN_CLOCK | EXCEPTIONS) != 0 {
+        if flags & !(PRESENT | OWN_CLOCK | EXCEPTIONS | MAJORITY) != 0 {
             return Err(Refusal::new(Status::UNSUPPORTED, "unknown flag of CHANGES"));
+        }
+        if flags & (MAJORITY | EXCEPTIONS) == MAJORITY {
+            return Err(Refusal::bad("the flag MAJORITY of CHANGES requires exceptions"));
         }
         if range_count == 0 {
             return Err(Refusal::bad("CHANGES without a token range"));

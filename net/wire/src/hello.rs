@@ -71,6 +71,9 @@ pub const FEATURE_SHARES: u64 = 1 << 12;
 pub const FEATURE_IPS: u64 = 1 << 13;
 /// Feature: a request may have the flag [`HEDGED`](super::frame::flag::HEDGED), and the server suggests a first delay.
 pub const FEATURE_HEDGED: u64 = 1 << 14;
+/// Feature: an ADD may have an idempotency key, a WATCH may be of any kind, and a feed may use
+/// [`MAJORITY`](super::changes::MAJORITY).
+pub const FEATURE_COORDINATION: u64 = 1 << 15;
 /// Longest client or namespace name, in bytes.
 pub const NAME_SIZE_MAX: usize = 256;
 /// Longest credential, in bytes.

@@ -69,7 +69,7 @@ pub use version::Versions;
 /// For the other crates of Annulus. It can change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::watch::Watch;
+    pub use crate::watch::{Watch, WatchKind};
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! WATCH: a CHANGES request that waits until one linearizable key differs from a version. Its reply is that of a GET.
+//! WATCH: a CHANGES request that waits until one linearizable key differs from a version, or for a turn at a lock.
 //!
 //! Invariant: `namespace`, `wait_ms` and `flags` have the same offsets as in a request for a page of the feed.
 //!
@@ -9,9 +9,11 @@
 //! | 8      | 2    | key_flags | [`OperationFlags::HASHED`] or 0                     |
 //! | 10     | 2    | key_size  | bytes, 1 to 4,096                                   |
 //! | 12     | 2    | flags     | 8                                                   |
-//! | 14     | 2    | reserved  | 0                                                   |
+//! | 14     | 2    | kind      | [`WatchKind`]                                       |
 //! | 16     | 20   | version   | the version that the client has; 0 for an absent key |
-//! | 36     |      | key       |                                                     |
+//! | 36     | 8    | waiter    | except in kind 0: random ID of the waiting call     |
+//! | 44     | 8    | waited_us | except in kind 0: how long that call has waited     |
+//! |        |      | key       |                                                     |
 
 use annulus_model::{NamespaceId, Token, limits};
 
@@ -26,6 +28,56 @@ const WATCH: u8 = 1 << 3;
 const FLAGS_OFFSET: usize = 12;
 const HEADER_SIZE: usize = 36;
 const _: () = assert!(HEADER_SIZE == FLAGS_OFFSET + 4 + Version::SIZE);
+
+/// What a [`Watch`] waits for. All kinds but the first require [`FEATURE_COORDINATION`](crate::hello::FEATURE_COORDINATION).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum WatchKind {
+    /// Another version. The reply is that of a GET.
+    #[default]
+    Plain,
+    /// The same, but the request can be cancelled, and an unchanged reply omits the value.
+    Change {
+        /// Identifies the call.
+        waiter: u64,
+    },
+    /// The call's turn to acquire the key as a lock. The reply is [`Watch::TURN`] or [`Watch::NO_TURN`].
+    Queue {
+        /// Identifies the call.
+        waiter: u64,
+        /// The call that has waited longest is served first.
+        waited_us: u64,
+    },
+    /// Ends the request and the turn of a call. The reply is [`Watch::NO_TURN`].
+    Cancel {
+        /// Identifies that call.
+        waiter: u64,
+    },
+}
+
+impl WatchKind {
+    fn decode(code: u16, reader: &mut Reader<'_>) -> Result<WatchKind, Refusal> {
+        match code {
+            0 => Ok(WatchKind::Plain),
+            1..=3 => match (code, reader.u64()?, reader.u64()?) {
+                (2, waiter, waited_us) => Ok(WatchKind::Queue { waiter, waited_us }),
+                (1, waiter, 0) => Ok(WatchKind::Change { waiter }),
+                (_, waiter, 0) => Ok(WatchKind::Cancel { waiter }),
+                _ => Err(Refusal::bad("only a QUEUE request has a waiting time")),
+            },
+            _ => Err(Refusal::new(Status::UNSUPPORTED, "unknown kind of WATCH")),
+        }
+    }
+
+    /// Its code, and its further fields.
+    fn parts(self) -> (u16, Option<[u64; 2]>) {
+        match self {
+            WatchKind::Plain => (0, None),
+            WatchKind::Change { waiter } => (1, Some([waiter, 0])),
+            WatchKind::Queue { waiter, waited_us } => (2, Some([waiter, waited_us])),
+            WatchKind::Cancel { waiter } => (3, Some([waiter, 0])),
+        }
+    }
+}
 
 /// Reads a key as soon as it differs from `version`, or when the wait ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,11 +94,18 @@ pub struct Watch<'a> {
     pub version: Option<Version>,
     /// How long the server may wait, in milliseconds.
     pub wait_ms: u32,
+    /// What it waits for.
+    pub kind: WatchKind,
 }
 
 impl<'a> Watch<'a> {
     /// The longest time that a server waits, in milliseconds.
     pub const WAIT_MS_MAX: u32 = 60_000;
+
+    /// The body of the reply that lets a queued call write the lock.
+    pub const TURN: [u8; 1] = [1];
+    /// The body of the reply after which a queued call sends its request again.
+    pub const NO_TURN: [u8; 1] = [0];
 
     /// Whether the body of a CHANGES request is a WATCH.
     #[inline]
@@ -66,8 +125,9 @@ impl<'a> Watch<'a> {
         if reader.u16()? != u16::from(WATCH) || !OperationFlags::HASHED.has(flags) {
             return Err(Refusal::new(Status::UNSUPPORTED, "flag is unknown or not for WATCH"));
         }
-        reader.reserved(2)?;
+        let code = reader.u16()?;
         let version = Some(Version::decode(&mut reader)?).filter(|it| !it.is_none());
+        let kind = WatchKind::decode(code, &mut reader)?;
         if key_size == 0 {
             return Err(Refusal::bad("key is empty"));
         }
@@ -85,19 +145,22 @@ impl<'a> Watch<'a> {
         } else {
             Token::of(namespace, key, hash_seed)
         };
-        Ok(Watch { token, namespace, key, flags, version, wait_ms })
+        Ok(Watch { token, namespace, key, flags, version, wait_ms, kind })
     }
 
     /// The body.
     #[must_use]
     pub fn to_vec(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(HEADER_SIZE + self.key.len());
+        let mut out = Vec::with_capacity(HEADER_SIZE + 16 + self.key.len());
         out.put_u32(self.namespace.0);
         out.put_u32(self.wait_ms);
         out.put_u16(self.flags.only(OperationFlags::HASHED).0);
         out.put_u16(size_u16(self.key.len()));
-        out.put(&[WATCH, 0, 0, 0]);
+        let (code, fields) = self.kind.parts();
+        out.put_u16(WATCH.into());
+        out.put_u16(code);
         self.version.unwrap_or_default().encode(&mut out);
+        fields.into_iter().flatten().for_each(|field| out.put_u64(field));
         out.put(self.key);
         out
     }
@@ -128,13 +191,28 @@ mod tests {
     fn watch(key: &[u8]) -> Watch<'_> {
         let (namespace, flags) = (NamespaceId(9), OperationFlags::default());
         let token = Token::of(namespace, key, 7);
-        Watch { token, namespace, key, flags, version: None, wait_ms: 30_000 }
+        Watch {
+            token,
+            namespace,
+            key,
+            flags,
+            version: None,
+            wait_ms: 30_000,
+            kind: WatchKind::Plain,
+        }
     }
 
     #[test]
     fn watch_round_trips_and_differs_from_a_feed_request() {
-        for version in [None, Some(Version { timestamp: Timestamp(5), ..Version::default() })] {
-            let sent = Watch { version, ..watch(&[1; 200]) };
+        let found = Some(Version { timestamp: Timestamp(5), ..Version::default() });
+        for (version, kind) in [
+            (None, WatchKind::Plain),
+            (found, WatchKind::Plain),
+            (found, WatchKind::Change { waiter: 3 }),
+            (None, WatchKind::Queue { waiter: u64::MAX, waited_us: 4 }),
+            (None, WatchKind::Cancel { waiter: 3 }),
+        ] {
+            let sent = Watch { version, kind, ..watch(&[1; 200]) };
             let body = sent.to_vec();
             assert_eq!(Watch::decode(&body, 7), Ok(sent));
             assert_eq!(changes::peek(&body), (sent.namespace, sent.wait_ms));
@@ -154,6 +232,7 @@ mod tests {
             (8, 2, Status::UNSUPPORTED),
             (12, 9, Status::UNSUPPORTED),
             (14, 1, Status::BAD_REQUEST),
+            (14, 4, Status::UNSUPPORTED),
         ] {
             let mut body = watch(b"k").to_vec();
             body[offset] = byte;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use annulus_engine::sim::Rng;
 use annulus_net::wire::fields::Version;
-use annulus_net::wire::internal::Watch;
+use annulus_net::wire::internal::{Watch, WatchKind};
 use annulus_net::wire::operation::Get;
 
 use crate::history::{Event, EventId, History};
@@ -36,6 +36,7 @@ impl Watcher {
             flags,
             version,
             wait_ms: WAITS_MS[rng.index(WAITS_MS.len())],
+            kind: WatchKind::Plain,
         }
     }
 

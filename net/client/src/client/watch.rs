@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use annulus_model::{Instant, OriginId};
 use annulus_wire::fields::{OperationFlags, Version};
-use annulus_wire::internal::Watch as WatchRequest;
+use annulus_wire::internal::{Watch as WatchRequest, WatchKind};
 use annulus_wire::request::Outgoing;
 use annulus_wire::status::Status;
 use futures_core::Stream;
@@ -160,7 +160,16 @@ impl KeyWatcher {
         let (flags, version) = (OperationFlags::default(), last.filter(|it| !it.is_none()));
         loop {
             let (id, token) = (namespace.id(), namespace.token(key, flags)?);
-            let body = WatchRequest { token, namespace: id, key, flags, version, wait_ms }.to_vec();
+            let body = WatchRequest {
+                token,
+                namespace: id,
+                key,
+                flags,
+                version,
+                wait_ms,
+                kind: WatchKind::Plain,
+            }
+            .to_vec();
             let (token, request) = (Some(token), &Outgoing::Changes(&body));
             let spec =
                 RequestSpec { token, request, subject: Subject::Query, kind: Kind::Long, deadline };

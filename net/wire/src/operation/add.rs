@@ -2,7 +2,7 @@
 //!
 //! The value of the request is the delta, and the context of the reply is the sum. Both are signed and take 8 bytes.
 //!
-//! Invariant: a decoded ADD has a delta, and no condition, context or idempotency key.
+//! Invariant: a decoded ADD has a delta, and no condition or context.
 
 use super::Put;
 use crate::codec::Malformed;
@@ -35,9 +35,15 @@ impl WriteInfo<'_> {
 
 /// Checks the fixed part of an ADD.
 pub(crate) fn check(flags: OperationFlags, value_size: u32) -> Result<(), Refusal> {
-    let allowed = [OperationFlags::ADD, OperationFlags::TTL, OperationFlags::DIRECT];
+    let allowed = [
+        OperationFlags::ADD,
+        OperationFlags::TTL,
+        OperationFlags::DIRECT,
+        OperationFlags::ONCE,
+        OperationFlags::REPEATED,
+    ];
     if !allowed.into_iter().fold(OperationFlags::CHOICES, OperationFlags::with).has(flags) {
-        return Err(Refusal::bad("ADD with a condition, a context or an idempotency key"));
+        return Err(Refusal::bad("ADD with a condition, a context or bounds"));
     }
     if value_size != 8 {
         return Err(Refusal::bad("delta of ADD is not 8 bytes"));
@@ -78,7 +84,10 @@ mod tests {
     #[test]
     fn add_keeps_its_delta() {
         for sent in [i64::MIN, -1, 0, i64::MAX] {
-            assert_eq!(delta(add(&sent.to_le_bytes(), WriteOptions::default())), Ok(Some(sent)));
+            for once in [None, Some(OnceId { client: 1, number: 1 })] {
+                let options = WriteOptions { once, ..WriteOptions::default() };
+                assert_eq!(delta(add(&sent.to_le_bytes(), options)), Ok(Some(sent)));
+            }
         }
     }
 
@@ -90,7 +99,6 @@ mod tests {
             add(&[0; 9], plain),
             add(&[0; 8], WriteOptions { condition: Condition::IfAbsent, ..plain }),
             add(&[0; 8], WriteOptions { context: Some(b"c"), ..plain }),
-            add(&[0; 8], WriteOptions { once: Some(OnceId { client: 1, number: 1 }), ..plain }),
         ] {
             assert_eq!(delta(invalid), Err(Status::BAD_REQUEST), "{invalid:?}");
         }

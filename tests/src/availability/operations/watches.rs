@@ -1,7 +1,7 @@
 //! The row of watches: on every working node, they end soon after a write or an expiry, and not before it.
 
 use annulus_net::wire::fields::{Ttl, Version};
-use annulus_net::wire::internal::Watch;
+use annulus_net::wire::internal::{Watch, WatchKind};
 use annulus_net::wire::operation::{Get, Put};
 use annulus_net::wire::request::Outgoing;
 use annulus_net::wire::response::decode_write;
@@ -54,7 +54,8 @@ async fn watch_everywhere(
 ) -> Outcome<Vec<Vec<Reply>>> {
     let body = |(key, &version): (&Vec<u8>, _)| {
         let Get { token, namespace, key, flags, .. } = session.get(key);
-        Watch { token, namespace, key, flags, version, wait_ms: 8_000 }.to_vec()
+        Watch { token, namespace, key, flags, version, wait_ms: 8_000, kind: WatchKind::Plain }
+            .to_vec()
     };
     let bodies: Vec<_> = keys.iter().zip(versions).map(body).collect();
     let requests: &Vec<_> = &bodies.iter().map(|body| Outgoing::Changes(body)).collect();

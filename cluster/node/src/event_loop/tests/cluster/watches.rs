@@ -3,7 +3,7 @@
 use annulus_net::client_connection::{ClientConnection, Event};
 use annulus_net::login::{Login, SECRET_SIZE};
 use annulus_net::wire::fields::Version;
-use annulus_net::wire::internal::Watch;
+use annulus_net::wire::internal::{Watch, WatchKind};
 
 use super::batches::{finalized, keys};
 use super::linearizable_batches::with_namespace;
@@ -52,7 +52,8 @@ impl Watcher {
     fn watch(&mut self, cluster: &mut Cluster, key: &str, version: Option<Version>) {
         let (namespace, key, wait_ms) = (self.namespace, key.as_bytes(), self.wait_ms);
         let (token, flags) = (Token::of(namespace, key, 3), OperationFlags::default());
-        let body = Watch { token, namespace, key, flags, version, wait_ms }.to_vec();
+        let body = Watch { token, namespace, key, flags, version, wait_ms, kind: WatchKind::Plain }
+            .to_vec();
         let (deadline, mut bytes) = (Instant(31_000 * MS), Vec::new());
         self.wire.send(Instant(0), deadline, 0, &Outgoing::Changes(&body), &mut bytes).unwrap();
         self.deliver(cluster, &bytes);

@@ -82,7 +82,8 @@ type Client struct {
 	batchLatency    atomic.Pointer[latency] // Of the latest batch.
 	floor           floor
 	writers         writers
-	counters        counters
+	counters        *counters // Shared with the client of the locks.
+	locks           *lockPool // Nil in the client of the locks.
 	turns           turns
 	warned          sync.Map // The names of the namespaces whose inexact conditions are logged.
 	rounds          sync.Pool
@@ -100,13 +101,20 @@ func Connect(ctx context.Context, address string, config *Config) (*Client, erro
 	if err != nil {
 		return nil, newError(ErrRefused, nil, err)
 	}
-	client := &Client{timeout: cmp.Or(config.Timeout, time.Second), repeatWrites: config.RepeatWrites, omitsAsOf: config.OmitAsOf}
-	client.hedges.spent.Store((budgetBurst - 1) * answersPerHedge)
-	client.cluster, err = cluster.Connect(ctx, parsed, settings, client.timeout)
+	timeout := cmp.Or(config.Timeout, time.Second)
+	nodes, err := cluster.Connect(ctx, parsed, settings, timeout)
 	if err != nil {
 		return nil, connectError(err)
 	}
+	client := newClient(nodes, timeout, new(counters))
+	client.repeatWrites, client.omitsAsOf, client.locks = config.RepeatWrites, config.OmitAsOf, newLockPool(client)
 	return client, nil
+}
+
+func newClient(nodes *cluster.Cluster, timeout time.Duration, counters *counters) *Client {
+	client := &Client{cluster: nodes, timeout: timeout, counters: counters}
+	client.hedges.spent.Store((budgetBurst - 1) * answersPerHedge)
+	return client
 }
 
 func connectError(err error) error {
@@ -142,8 +150,12 @@ func (c *Config) forCluster() (cluster.Config, error) {
 
 // Close closes all connections, and returns when the client's goroutines have ended. Running and later calls fail with
 // [ErrClosed]. Close always returns nil, and may be called again.
+//
+// Close first marks the client's locks as lost, and then tries to release them for up to [Config.Timeout].
 func (c *Client) Close() error {
+	c.locks.loseAll()
 	c.cluster.Close()
+	c.locks.close()
 	return nil
 }
 

@@ -4,7 +4,6 @@ package annulus
 
 import (
 	"bytes"
-	"cmp"
 	"fmt"
 	"slices"
 	"time"
@@ -20,12 +19,7 @@ type Version struct {
 }
 
 // Compare returns -1, 0 or 1 if v is less than, equal to or greater than other. In an lww namespace, the greater wins.
-func (v Version) Compare(other Version) int {
-	return cmp.Or(
-		cmp.Compare(v.Timestamp, other.Timestamp),
-		cmp.Compare(v.Origin, other.Origin),
-		cmp.Compare(v.Sequence, other.Sequence))
-}
+func (v Version) Compare(other Version) int { return wire.Version(v).Compare(wire.Version(other)) }
 
 // String returns the text form that all drivers and the command line use.
 func (v Version) String() string { return fmt.Sprintf("%x-%x-%x", v.Timestamp, v.Sequence, v.Origin) }

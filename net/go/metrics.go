@@ -36,7 +36,7 @@ type counters struct {
 
 // Metrics returns the client's counters.
 func (c *Client) Metrics() Metrics {
-	own, conns := &c.counters, c.cluster.Counts()
+	own, conns := c.counters, c.cluster.Counts()
 	return Metrics{
 		Answered:          own.answered.Load(),
 		Refused:           own.refused.Load(),
@@ -62,7 +62,7 @@ func (c *call) report(r *request) {
 	if r.opcode == wire.OpHello {
 		return
 	}
-	all, elapsed := &c.client.counters, cluster.Now()-c.beganAt
+	all, elapsed := c.client.counters, cluster.Now()-c.beganAt
 	counter, outcome := &all.answered, "answered"
 	switch e, _ := r.err.(*Error); {
 	case e == nil || e.Class == ErrConditionFalse:

@@ -103,7 +103,7 @@ func (ns *Namespace) Delete(ctx context.Context, key string, opts ...Option) (Wr
 
 // Add atomically adds delta to a key of a linearizable namespace, and returns the sum. The key stores decimal text, and
 // counts as 0 if it is absent. Add fails with [StatusNotInteger] or [StatusOverflow] without changing the key. It is
-// never resent after an unknown outcome.
+// retried and hedged like a put, and applied at most once. Below format version 6, an unknown outcome ends the call.
 //
 // Add accepts the options [Timeout], [TTL] and [ExpiresAt]. An existing key keeps its expiry time.
 func (ns *Namespace) Add(ctx context.Context, key string, delta int64, opts ...Option) (int64, error) {
@@ -113,7 +113,7 @@ func (ns *Namespace) Add(ctx context.Context, key string, delta int64, opts ...O
 	}
 	o.op.Verb, o.op.Key, o.op.Flags = wire.OpPut, key, o.op.Flags|wire.Add
 	o.op.Value = binary.LittleEndian.AppendUint64(nil, uint64(delta))
-	r := request{op: o.op, exactCall: "Add", withoutOnce: true}
+	r := request{op: o.op, exactCall: "Add"}
 	if err := ns.execute(ctx, &r, o.timeout); err != nil {
 		return 0, err
 	}

@@ -101,6 +101,9 @@ func (c *call) renewOnce(r *request, fence uint64) {
 // setOnce adds the idempotency key, which is the same in all attempts, and the flags of hedging to a linearizable write.
 func (c *call) setOnce(op *wire.Op, r *request, conn *cluster.Conn) error {
 	hedges, acceptsOnce := conn.Hedges(), conn.Server.Has(wire.FeatureOnce) && !r.withoutOnce
+	if op.Flags&wire.Add != 0 && !conn.Coordinates() {
+		acceptsOnce = false
+	}
 	switch {
 	case !acceptsOnce || r.once.Number != 0:
 	case hedges:

@@ -61,12 +61,12 @@ type request struct {
 // A message is any other request. Its functions receive the namespace's current ID.
 type message struct {
 	isRange bool // It requires ordered items.
-	isWatch bool // Its reply is that of a GET, so it needs no decode.
+	isWatch bool // BUSY ends it, because the caller can poll instead.
 
 	token  func(namespace uint32) uint64 // Nil if any node will do.
 	encode func(b []byte, conn *cluster.Conn, namespace uint32) ([]byte, error)
-	decode func(body []byte, conn *cluster.Conn) error
-	failed func(status wire.Status) // Optional. The status is zero if there was no reply.
+	decode func(body []byte, conn *cluster.Conn) error // Nil if the reply is that of a GET.
+	failed func(status wire.Status)                    // Optional. The status is zero if there was no reply.
 }
 
 // bind completes a request whose op is set, and checks its key.
@@ -199,7 +199,7 @@ func (c *call) encodeOp(b []byte, a *attempt, conn *cluster.Conn) (_ []byte, err
 // decode reads a reply whose status states that the request was executed.
 func (r *request) decode(status wire.Status, body []byte, conn *cluster.Conn) (err error) {
 	switch {
-	case r.message != nil && !r.message.isWatch:
+	case r.message != nil && r.message.decode != nil:
 		if status == wire.OK {
 			return r.message.decode(body, conn)
 		}

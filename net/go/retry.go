@@ -158,6 +158,9 @@ func (c *call) rejected(a attempt, f *flight) retry {
 		c.client.counters.rateLimited.Add(1)
 		next.paid = false
 		return next
+	case status == wire.Busy && r.message != nil && r.message.isWatch:
+		r.fail()
+		return next
 	case status == wire.Busy && r.isLocalCondition():
 		return next
 	case status == wire.ShuttingDown:
@@ -203,7 +206,7 @@ func (c *call) refused(a attempt, f *flight) retry {
 			r.info = r.ns.info.Load()
 			return retry{}
 		}
-		if failure := r.ns.changeOfKind(); failure != nil {
+		if failure := c.changeOfKind(r.ns); failure != nil {
 			r.failure = failure
 		} else if r.lookups++; !isNew && status == wire.NoNamespace && r.lookups < lookupsMax {
 			r.route.Leave(conn.Node)
@@ -218,16 +221,16 @@ func (c *call) refused(a attempt, f *flight) retry {
 // handle may be what is wrong.
 func (c *call) refuseKind(r *request, reason string) {
 	c.findSuccessor(r, nil)
-	if r.failure = r.ns.changeOfKind(); r.failure == nil {
+	if r.failure = c.changeOfKind(r.ns); r.failure == nil {
 		r.failure = &wire.Failure{Status: wire.ItemsMismatch, Message: "namespace " + r.info.Name + " " + reason}
 	}
 	r.fail()
 }
 
 // changeOfKind returns nil unless the namespace is known to have been created again as the other kind.
-func (ns *Namespace) changeOfKind() *wire.Failure {
+func (c *call) changeOfKind(ns *Namespace) *wire.Failure {
 	own := ns.info.Load()
-	current := ns.client.cluster.Namespace(own.Name)
+	current := c.client.cluster.Namespace(own.Name)
 	if current == nil || !current.IsNewerThan(own) || current.HasItems() == own.HasItems() {
 		return nil
 	}

@@ -27,8 +27,9 @@ const (
 // An arrival is a single request, or an entry of a batch.
 type arrival struct {
 	wire.Op
-	node int
-	at   time.Duration
+	watch wire.Watch
+	node  int
+	at    time.Duration
 }
 
 func (a arrival) floor() uint64 { return a.Once.Client }
@@ -76,7 +77,7 @@ func inVirtualTime(t *testing.T, name string, mode wire.Mode, test func(*testing
 			v := &virtual{mock: newMock(nil, "a", "a", "a"), t: t, began: time.Now(), stall: func(int) {}}
 			v.mode, v.accept = mode, v.serve
 			v.respond = func(_ int, a arrival) *mockReply { return a.execute(0) }
-			v.features.Store(uint64(wire.FeatureOnce | wire.FeatureHedge | wire.FeatureAdd | wire.FeatureWatch))
+			v.features.Store(uint64(wire.FeatureOnce | wire.FeatureHedge | wire.FeatureAdd | wire.FeatureWatch | wire.FeatureChanges))
 			test(t, v)
 		})
 	})
@@ -88,6 +89,9 @@ func (v *virtual) open(repeatWrites bool) *annulus.Namespace {
 	v.t.Cleanup(func() { client.Close() })
 	return must(client.Namespace(ctx, "default"))
 }
+
+// coordinate adds a feature to the later replies to HELLO.
+func (v *virtual) coordinate() { v.features.Or(uint64(wire.FeatureCoordination)) }
 
 func (v *virtual) now() time.Duration { return time.Since(v.began) }
 
@@ -143,9 +147,18 @@ func (v *virtual) process(node int, opcode wire.Opcode, body []byte) *mockReply 
 		return &mockReply{}
 	case wire.OpScan:
 		return v.arrive(node, wire.Op{Verb: opcode})
-	case wire.OpChanges: // A WATCH, with its wait in place of the TTL.
-		version := wire.Version{Timestamp: le.Uint64(body[16:])}
-		return v.arrive(node, wire.Op{Verb: opcode, TTL: uint64(le.Uint32(body[4:])), Version: version, Key: string(body[36:])})
+	case wire.OpChanges: // With its wait in place of the TTL.
+		op := wire.Op{Verb: opcode, TTL: uint64(le.Uint32(body[4:])), Flags: le.Uint16(body[12:])}
+		if !wire.IsWatch(opcode, body) {
+			op.Version.Timestamp = le.Uint64(body[56:]) // Of since.
+			return v.arrive(node, op)
+		}
+		watch := wire.Watch{Kind: wire.WatchKind(le.Uint16(body[14:]))}
+		if watch.Kind != wire.WatchPlain {
+			watch.Waiter, watch.WaitedUs = le.Uint64(body[36:]), le.Uint64(body[44:])
+		}
+		op.Version.Timestamp, op.Key = le.Uint64(body[16:]), string(body[len(body)-int(le.Uint16(body[10:])):])
+		return v.arriveWith(node, op, watch)
 	case wire.OpBatch:
 		results, rest := slices.Clone(body[:wire.BatchHeaderSize]), body[wire.BatchHeaderSize:]
 		for i := range le.Uint32(body) {
@@ -160,8 +173,12 @@ func (v *virtual) process(node int, opcode wire.Opcode, body []byte) *mockReply 
 }
 
 func (v *virtual) arrive(node int, op wire.Op) *mockReply {
+	return v.arriveWith(node, op, wire.Watch{})
+}
+
+func (v *virtual) arriveWith(node int, op wire.Op, watch wire.Watch) *mockReply {
 	v.mu.Lock()
-	index, a := len(v.arrivals), arrival{op, node, v.now()}
+	index, a := len(v.arrivals), arrival{op, watch, node, v.now()}
 	v.arrivals = append(v.arrivals, a)
 	v.mu.Unlock()
 	return v.respond(index, a)

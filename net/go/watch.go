@@ -18,7 +18,7 @@ const (
 	watchIntervalMin = 100 * time.Millisecond // Between requests, while nothing changes.
 	watchBackoffMin  = 50 * time.Millisecond
 	watchBackoffMax  = time.Second
-	watchPollPause   = 500 * time.Millisecond // On average, for nodes without WATCH.
+	watchPollPause   = 500 * time.Millisecond // On average, while a node accepts no WATCH.
 )
 
 // Watch iterates over the states of a key in a linearizable namespace: the present one, and then a new one after each
@@ -27,7 +27,7 @@ const (
 // The watch outlasts failures of nodes. It ends with an error when it is refused, ctx ends or the client is closed.
 func (ns *Namespace) Watch(ctx context.Context, key string) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
-		w := watcher{ns: ns, key: key, name: "Watch", until: timeoutMax}
+		w := watcher{ticket: newTicket(ns.client, ns, key), name: "Watch", until: timeoutMax}
 		for {
 			if entry, err := w.next(ctx); !yield(entry, err) || err != nil {
 				return
@@ -37,13 +37,11 @@ func (ns *Namespace) Watch(ctx context.Context, key string) iter.Seq2[Entry, err
 }
 
 type watcher struct {
-	ns      *Namespace
-	key     string
+	ticket
 	name    string        // Of the application's call.
-	until   time.Duration // From this time on, next also returns an unchanged state or a passing failure.
+	until   time.Duration // From this time on, next also returns a passing failure, or an unchanged state without data.
 	hasRead bool
 	version Version // Of the last state.
-	backoff time.Duration
 }
 
 // next returns the first state, or else waits for one that differs from the last.
@@ -53,11 +51,11 @@ func (w *watcher) next(ctx context.Context) (Entry, error) {
 		r := request{op: wire.Op{Verb: wire.OpGet, Key: w.key}, exactCall: w.name}
 		err := w.execute(ctx, &r, waits)
 		left := w.until - cluster.Now()
-		mustPoll := waits && errors.Is(err, ErrRefused) && errors.Is(err, StatusUnsupported)
+		mustPoll := waits && cannotWait(err)
 		var pause time.Duration
 		switch {
 		case err == nil:
-			entry := w.ns.client.newEntry(w.key, r.read)
+			entry := w.client.newEntry(w.key, r.read)
 			if w.backoff = 0; !w.hasRead || entry.version() != w.version || left <= 0 {
 				w.hasRead, w.version = true, entry.version()
 				return entry, nil
@@ -73,7 +71,7 @@ func (w *watcher) next(ctx context.Context) (Entry, error) {
 			w.backoff = nextWatchBackoff(w.backoff)
 			pause = min(r.next.after+rand.N(w.backoff), left)
 		}
-		if err := w.ns.client.sleep(ctx, pause); err != nil {
+		if err := w.client.sleep(ctx, pause); err != nil {
 			return Entry{}, err
 		}
 		waits = w.hasRead && !mustPoll
@@ -82,29 +80,19 @@ func (w *watcher) next(ctx context.Context) (Entry, error) {
 
 // execute runs a GET, or turns it into a WATCH.
 func (w *watcher) execute(ctx context.Context, r *request, waits bool) error {
-	if err := r.bind(w.ns); err != nil {
-		return err
+	if !waits {
+		return w.run(ctx, r, 0)
 	}
-	client, wait := w.ns.client, time.Duration(0)
-	if waits {
-		wait = w.wait()
-		r.opcode, r.message = wire.OpChanges, &message{
-			isWatch: true,
-			token:   func(namespace uint32) uint64 { return client.cluster.Token(namespace, w.key) },
-			encode: func(b []byte, conn *cluster.Conn, namespace uint32) ([]byte, error) {
-				if !conn.Server.Has(wire.FeatureWatch) {
-					return b, refusal(wire.Unsupported, "the node does not support watches")
-				}
-				waitMs := millisecondsIn(w.wait())
-				return wire.AppendWatch(b, namespace, uint32(waitMs), wire.Version(w.version), w.key), nil
-			},
+	r.message = w.message(func(conn *cluster.Conn) (wire.Watch, error) {
+		watch := wire.Watch{WaitMs: uint32(millisecondsIn(w.wait())), Version: wire.Version(w.version)}
+		if conn.Coordinates() {
+			watch.Kind = wire.WatchChange
+		} else if !conn.Server.Has(wire.FeatureWatch) {
+			return watch, refusal(wire.Unsupported, "the node does not support watches")
 		}
-	}
-	call := client.newCall(ctx, min(client.timeout, timeoutMax)+wait)
-	call.isWatching, call.backoff = true, w.backoff
-	err := call.run(r)
-	w.backoff = call.backoff
-	return err
+		return watch, nil
+	})
+	return w.run(ctx, r, w.wait())
 }
 
 // wait returns how long the server may hold a request.

@@ -58,10 +58,13 @@ type Cluster struct {
 	cancel context.CancelFunc
 	tasks  sync.WaitGroup
 
+	sibling   atomic.Pointer[Cluster] // Set under mu.
+	isSibling bool
+
 	ring         atomic.Pointer[ring]
 	wallOffsetUs atomic.Int64 // The cluster's clock less Now.
 	waiting      atomic.Int32 // Calls that wait for a connection.
-	hedges       atomic.Bool  // A node has offered HEDGE.
+	offered      *featureSet  // By any node, also to the sibling.
 	outdated     chan *Conn   // A connection whose node has another map.
 	unreachable  chan struct{}
 
@@ -84,18 +87,24 @@ func Connect(ctx context.Context, login *login.Login, config Config, patience ti
 	return connect(ctx, login, config, [16]byte{}, patience)
 }
 
-// connect accepts only the cluster with the given ID, unless that is zero.
-func connect(ctx context.Context, login *login.Login, config Config, id [16]byte, patience time.Duration) (*Cluster, error) {
+func newCluster(login *login.Login, config Config, id [16]byte) *Cluster {
 	c := &Cluster{
 		id:          id,
 		config:      config,
 		login:       login,
+		offered:     new(featureSet),
 		outdated:    make(chan *Conn, 1),
 		unreachable: make(chan struct{}, 1),
 		conns:       map[*Conn]struct{}{},
 		changed:     make(chan struct{}),
 	}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
+	return c
+}
+
+// connect accepts only the cluster with the given ID, unless that is zero.
+func connect(ctx context.Context, login *login.Login, config Config, id [16]byte, patience time.Duration) (*Cluster, error) {
+	c := newCluster(login, config, id)
 	deadline := Now() + patience
 	for bound := reconnectPauseMin; ; bound = min(2*bound, reconnectPauseMax) {
 		err := c.dialGiven(ctx, 0)
@@ -114,10 +123,8 @@ func connect(ctx context.Context, login *login.Login, config Config, id [16]byte
 			return nil, err
 		}
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.spawn(c.refreshMap)
-	c.spawn(c.discoverNodes)
+	c.Go(c.refreshMap)
+	c.Go(c.discoverNodes)
 	return c, nil
 }
 
@@ -141,8 +148,20 @@ type Counts struct {
 	Open, NodesDown         int
 }
 
-// Counts returns the present numbers.
+// Counts returns the present numbers, including those of the sibling.
 func (c *Cluster) Counts() Counts {
+	counts := c.ownCounts()
+	if sibling := c.sibling.Load(); sibling != nil {
+		more := sibling.ownCounts()
+		counts.Opened += more.Opened
+		counts.ConnectFailures += more.ConnectFailures
+		counts.Open += more.Open
+		counts.NodesDown = max(counts.NodesDown, more.NodesDown)
+	}
+	return counts
+}
+
+func (c *Cluster) ownCounts() Counts {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	counts := c.counts
@@ -206,14 +225,12 @@ func (c *Cluster) SleepOr(ctx context.Context, pause time.Duration, wake <-chan 
 	return nil
 }
 
-// Context ends with Close.
-func (c *Cluster) Context() context.Context { return c.ctx }
-
-// Go starts a goroutine for which Close waits, unless Close has begun.
-func (c *Cluster) Go(task func()) {
+// Go starts a goroutine for which Close waits, or returns false if Close has begun.
+func (c *Cluster) Go(task func()) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.spawn(task)
+	return c.ctx.Err() == nil
 }
 
 // spawn is Go for a caller that holds mu.

@@ -45,8 +45,7 @@ type Conn struct {
 	wake    chan struct{} // For writeLoop.
 	health  *shardHealth
 
-	hedges          atomic.Bool // Unlike the features in Server, HEDGE can appear in a later HELLO.
-	marksHedges     atomic.Bool // The same for HEDGED.
+	features        featureSet // Of the latest HELLO, whereas those in Server are of the first.
 	renegotiateAt   atomic.Int64
 	timestampOffset atomic.Int64 // The shard's estimated timestamp, as a time since 2024, less Now.
 
@@ -196,7 +195,7 @@ func (c *Conn) start(a *Attempt, now time.Duration) {
 		a.sentAt = now
 		a.setCaps()
 		var flags uint8
-		if a.IsHedge && c.marksHedges.Load() {
+		if a.IsHedge && c.features.has(wire.FeatureHedged) {
 			flags = wire.FlagHedged
 		}
 		s := c.appendRequest(a.share, a.Opcode, flags, a.Body, now, min(remaining, remainingMax))

@@ -275,9 +275,13 @@ func (c *Cluster) markFailed(node *Node, cause error) {
 	if !node.reconnecting {
 		node.reconnecting = true
 		c.spawn(func() {
-			c.Logger().Warn("annulus: node is down", "node", node.id, "error", cause)
+			logger := c.Logger()
+			if c.isSibling {
+				logger = logger.With("connections", "locks")
+			}
+			logger.Warn("annulus: node is down", "node", node.id, "error", cause)
 			if c.reconnect(node); !node.failed.Load() {
-				c.Logger().Info("annulus: node is up", "node", node.id)
+				logger.Info("annulus: node is up", "node", node.id)
 			}
 		})
 	}

@@ -65,6 +65,9 @@ func (c *Cluster) adopt(hello *wire.Hello, lists wire.Lists, address string) err
 			}
 		}
 	}
+	if sibling := c.sibling.Load(); sibling != nil {
+		return sibling.adopt(hello, lists, address) // Its own map would become outdated while it is idle.
+	}
 	return nil
 }
 
@@ -145,19 +148,6 @@ func (c *Conn) AdoptHello(body []byte, lists wire.Lists) (*wire.Hello, error) {
 	return hello, err
 }
 
-// Hedges reports whether the connection has the feature HEDGE.
-func (c *Conn) Hedges() bool { return c.hedges.Load() }
-
-func (c *Conn) adoptFeatures(hello *wire.Hello) {
-	hedges := hello.Has(wire.FeatureHedge)
-	if hedges && !c.Hedges() {
-		c.timestampOffset.Store(int64(time.Duration(hello.WallUs)*time.Microsecond - Now()))
-		c.cluster.hedges.Store(true)
-	}
-	c.marksHedges.Store(hello.Has(wire.FeatureHedged))
-	c.hedges.Store(hedges)
-}
-
 // FirstHedgeDelay returns how long a request of unknown latency may take, as far as the handshakes have shown.
 func (c *Cluster) FirstHedgeDelay() time.Duration {
 	c.mu.Lock()
@@ -171,18 +161,6 @@ func (c *Cluster) noteHandshake(hello *wire.Hello, duration time.Duration) {
 	c.serverDelay = time.Duration(hello.HedgeDelayUs) * time.Microsecond
 	if c.handshakeMin == 0 || duration < c.handshakeMin {
 		c.handshakeMin = max(1, duration)
-	}
-}
-
-// renegotiate sends HELLO in the background if the connection lacks HEDGE, which an upgrade has brought to another one.
-func (c *Conn) renegotiate() {
-	if c.Hedges() || !c.cluster.hedges.Load() {
-		return
-	}
-	if due, now := c.renegotiateAt.Load(), Now(); int64(now) >= due && c.renegotiateAt.CompareAndSwap(due, int64(now+refreshTimeout)) {
-		c.cluster.mu.Lock()
-		defer c.cluster.mu.Unlock()
-		c.cluster.spawn(func() { c.fetch(0) })
 	}
 }
 

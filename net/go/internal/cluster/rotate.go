@@ -29,6 +29,11 @@ func (c *Cluster) SetLogin(ctx context.Context, login *login.Login, patience tim
 	} else if err != nil {
 		return err
 	}
+	c.useLogin(login)
+	return nil
+}
+
+func (c *Cluster) useLogin(login *login.Login) {
 	c.mu.Lock()
 	c.login, c.lastError = login, nil
 	for _, node := range c.ring.Load().nodes {
@@ -40,7 +45,9 @@ func (c *Cluster) SetLogin(ctx context.Context, login *login.Login, patience tim
 			conn.retire()
 		}
 	}
-	return nil
+	if sibling := c.sibling.Load(); sibling != nil {
+		sibling.useLogin(login)
+	}
 }
 
 // prove connects a separate client to any node, so that a rejection does not affect the running calls.

@@ -205,7 +205,7 @@ func (c *Cluster) Pick(ctx context.Context, route *Route, deadline time.Duration
 		}
 		// Silent nodes recover, and remote nodes become eligible, without a broadcast.
 		wake := min(deadline, now+tick)
-		if node != nil && route.Delay != 0 && c.hedges.Load() {
+		if node != nil && route.Delay != 0 && c.offered.has(wire.FeatureHedge) {
 			// From then on, a substitute serves as soon as it is connected.
 			if lateAt := time.Duration(node.dialingSince.Load()) + route.Delay; lateAt > before {
 				wake = min(wake, lateAt)

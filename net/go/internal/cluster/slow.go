@@ -162,7 +162,7 @@ func (c *Cluster) Substitute(route *Route, accept func(*Conn) bool) (best *Conn)
 
 // avoidSlow returns conn, which leads to the chosen replica and is nil while it is being opened, or a faster substitute.
 func (c *Cluster) avoidSlow(route *Route, chosen replica, conn *Conn) *Conn {
-	if route.Delay == 0 || chosen.shard == wire.AnyShard || !c.hedges.Load() {
+	if route.Delay == 0 || chosen.shard == wire.AnyShard || !c.offered.has(wire.FeatureHedge) {
 		return conn
 	}
 	// A hedge should not have to wait for a handshake.

@@ -35,6 +35,7 @@ const (
 	FeatureShares
 	FeatureIPs
 	FeatureHedged
+	FeatureCoordination
 
 	AllFeatures Features = 1<<iota - 1
 )

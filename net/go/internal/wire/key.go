@@ -1,8 +1,9 @@
-// GET, PUT, DELETE, WATCH and BATCH, and the tokens of keys.
+// GET, PUT, DELETE and BATCH, and the tokens of keys.
 
 package wire
 
 import (
+	"cmp"
 	"math"
 	"time"
 
@@ -16,6 +17,7 @@ const (
 	WithTTL     = 1 << 6
 	WithContext = 1 << 7
 	WithOnce    = 1 << 8
+	VersionOnly = 1 << 9
 	StaleOK     = 1 << 10
 	NoContext   = 1 << 11
 	Repeated    = 1 << 12
@@ -35,6 +37,14 @@ type Version struct {
 	Timestamp uint64
 	Sequence  uint64
 	Origin    uint32
+}
+
+// Compare orders versions by timestamp, then by origin, then by sequence number.
+func (v Version) Compare(other Version) int {
+	return cmp.Or(
+		cmp.Compare(v.Timestamp, other.Timestamp),
+		cmp.Compare(v.Origin, other.Origin),
+		cmp.Compare(v.Sequence, other.Sequence))
 }
 
 func (d *decoder) version() Version { return Version{d.u64(), d.u64(), d.u32()} }
@@ -101,21 +111,6 @@ func (o *Op) CapOffset(end int) int { return end - len(o.Value) - len(o.Key) - 8
 
 // SetCap overwrites the cap at the start of field.
 func SetCap(field []byte, timestamp uint64) { le.PutUint64(field, timestamp) }
-
-// The flag of CHANGES that makes it a WATCH.
-const watchFlag, watchFlagOffset = 8, 12
-
-// AppendWatch encodes a request that waits until a key differs from a version, which is zero for an absent key.
-func AppendWatch(b []byte, namespace, waitMs uint32, version Version, key string) []byte {
-	b = le.AppendUint32(le.AppendUint32(b, namespace), waitMs)
-	b = le.AppendUint32(le.AppendUint16(le.AppendUint16(b, 0), uint16(len(key))), watchFlag)
-	return append(version.append(b), key...)
-}
-
-// IsWatch reports whether a request is a WATCH.
-func IsWatch(opcode Opcode, body []byte) bool {
-	return opcode == OpChanges && len(body) > watchFlagOffset && body[watchFlagOffset]&watchFlag != 0
-}
 
 // A Value is a key's value or one of its siblings.
 type Value struct {

@@ -87,7 +87,7 @@ func TestRequestsMatchTheVectors(t *testing.T) {
 			WaitMs: 500, Since: Watermark{testCluster, 0xfeed, 5, timestamp + 7, 1, Exceptions{}}, Ranges: []TokenRange{Tokens(1)}, Prefix: "user:",
 		}).Append(nil, 1),
 		"add":   op(Op{Verb: OpPut, Flags: Add | WithTTL, TTL: 60_000, Key: "stock", Value: le.AppendUint64(nil, 1<<64-2)}),
-		"watch": AppendWatch(nil, 1, 500, Version{timestamp + 6, 6, 1}, "user:1"),
+		"watch": (&Watch{WaitMs: 500, Version: Version{timestamp + 6, 6, 1}, Key: "user:1"}).Append(nil, 1),
 		"admin": AppendAdmin(nil, "ns.list", []byte("{}")),
 	} {
 		want := all[name+"-request"]

@@ -50,8 +50,9 @@ type call struct {
 	endsWithContext bool // The deadline is that of ctx.
 	isWatching      bool // The call retries with longer pauses, and without the budget.
 
-	// attemptTimeout is set for a feed, which retries at a steady pace and without the budget.
+	// attemptTimeout is set for a feed, which retries at its own pace and without the budget.
 	attemptTimeout time.Duration
+	pace           feedPace
 }
 
 // newCall uses the client's timeout in place of zero.
@@ -156,7 +157,7 @@ func (c *call) pay() bool {
 func (c *call) pause(next retry) bool {
 	c.lookedUp = false
 	if c.attemptTimeout != 0 && next.paid {
-		next = retry{wait: true, after: max(next.after, feedRetryPause)}
+		next = retry{wait: true, after: max(next.after, c.pace.next())}
 		c.backoff = 0
 	}
 	if !c.hasTimeFor(next) {

@@ -1,40 +1,35 @@
-// The change feed. One goroutine per request waits for a lane's page; the iterator's goroutine owns the lanes.
+// The change feed as an iterator. A page never has a cursor before the changes that the cursor covers.
 
 package annulus
 
 import (
-	"cmp"
 	"context"
 	"iter"
-	"time"
 
-	"annulus.invalid/annulus/internal/cluster"
 	"annulus.invalid/annulus/internal/feed"
 	"annulus.invalid/annulus/internal/wire"
-)
-
-const (
-	// feedRequestsMax bounds the pages that a reader holds, each of about 1 MiB at most.
-	feedRequestsMax = 32
-
-	feedWait       = time.Second
-	feedPollPause  = 10 * time.Millisecond
-	feedRetryPause = 100 * time.Millisecond
-	feedRetryTime  = 30 * time.Second
 )
 
 // A Cursor is a position in a change feed, as text that all drivers and the command line accept.
 type Cursor string
 
-// MissingNodes returns the IDs of the nodes whose writes the reader may lack. See [AllowMissingNodes].
+// MissingNodes returns the IDs of the nodes for which the feed has not waited. With [AllowMissingNodes], the reader may
+// lack their writes.
 func (c Cursor) MissingNodes() []uint32 { return wire.ParseExceptions(string(c)).Nodes() }
 
 // A Change is the latest state of one key. Changes can repeat and arrive out of order, so keep the greatest version of
-// each key, even if it is a delete.
+// each key, even if it is a delete. A delete replaces a value of the same version.
 type Change struct {
 	Key     string
 	Deleted bool
 	Value
+
+	// Expired marks a delete that [ReportExpiry] has attributed to the TTL. It has the value's version and expiry time.
+	Expired bool
+}
+
+func newChange(record wire.Record) Change {
+	return Change{Key: string(record.Key), Deleted: record.Kind == wire.KindTombstone, Value: newValue(record.Value)}
 }
 
 // A ChangePage is one step of a change feed.
@@ -47,13 +42,15 @@ type ChangePage struct {
 }
 
 // Changes iterates over the namespace's change feed from a cursor, or from a full copy if since is empty. The iteration
-// ends when its cursor covers every write that was acknowledged before it began. While a node has crashed, the changes
-// arrive, but the cursor does not advance.
+// ends when its cursor covers every write that was acknowledged before it began. From format version 6, a linearizable
+// feed needs only a majority for that. Otherwise, while a node has crashed, the changes arrive, but the cursor does not
+// advance.
 //
-// Failed requests are repeated for 30 s, and an error then ends the iteration. If the error matches [ErrCursorInvalid],
-// discard all changes and begin a full copy.
+// Failed requests are repeated for 30 s, and an error then ends the iteration. With [Follow] and without [Timeout], they
+// are repeated until a node refuses the feed or the login, or belongs to another cluster. If the error matches
+// [ErrCursorInvalid], discard all changes and begin a full copy. [Namespace.Mirror] does all this for a copy in memory.
 //
-// Changes accepts the options [Follow], [AllowMissingNodes], [KeyPrefix] and [Timeout].
+// Changes accepts the options [Follow], [AllowMissingNodes], [KeyPrefix], [ReportExpiry] and [Timeout].
 func (ns *Namespace) Changes(ctx context.Context, since Cursor, opts ...Option) iter.Seq2[ChangePage, error] {
 	o, err := applyOptions(forChanges, opts)
 	var watermark wire.Watermark
@@ -62,13 +59,11 @@ func (ns *Namespace) Changes(ctx context.Context, since Cursor, opts ...Option) 
 			err = refusal(wire.BadRequest, err.Error())
 		}
 	}
-	if !o.allowsMissing {
-		watermark.Missing = wire.Exceptions{}
-	}
 	return func(yield func(ChangePage, error) bool) {
 		err := err
 		if err == nil {
-			err = ns.readFeed(ctx, feed.NewReader(watermark, o.prefix, !o.follow), o, yield)
+			it := feedIteration{ns: ns, options: o, yield: yield}
+			err = it.run(ctx, watermark)
 		}
 		if err != nil {
 			yield(ChangePage{}, err)
@@ -76,113 +71,103 @@ func (ns *Namespace) Changes(ctx context.Context, since Cursor, opts ...Option) 
 	}
 }
 
-// A feedFetch is one request of a lane, with all its attempts.
-type feedFetch struct {
-	lane    *feed.Lane
-	request wire.Changes
-	info    *wire.Namespace // Nil before the first reply.
-	reply   wire.ChangesReply
-	err     error
+type feedIteration struct {
+	options
+	ns       *Namespace
+	yield    func(ChangePage, error) bool
+	reported wire.Watermark
+	hasEnded bool
 }
 
-func (ns *Namespace) readFeed(ctx context.Context, reader *feed.Reader, o options, yield func(ChangePage, error) bool) error {
-	ctx, cancel := context.WithCancel(ctx)
-	fetched, running := make(chan *feedFetch), 0
-	defer func() {
-		cancel()
-		for range running {
-			<-fetched
-		}
-	}()
-	var pinned *wire.Namespace
-	var reported wire.Watermark
-	for {
-		// If lanes have to take turns, none may wait long.
-		wait := feedWait
-		if reader.LaneCount() > feedRequestsMax {
-			wait = feedRetryPause
-		}
-		for ; running < feedRequestsMax; running++ {
-			lane := reader.Take()
-			if lane == nil {
-				break
-			}
-			f := &feedFetch{lane: lane, request: lane.Request, info: pinned}
-			f.request.AllowsMissing = o.allowsMissing
-			go func() {
-				ns.fetchChanges(ctx, f, wait, o.timeout)
-				fetched <- f
-			}()
-		}
-		f := <-fetched
-		if running--; f.err != nil {
-			return f.err
-		}
-		if err := reader.Advance(f.lane, f.request, &f.reply); err != nil {
-			return newError(ErrNotStarted, nil, err)
-		}
-		pinned = f.info
-
-		page := ChangePage{Changes: make([]Change, len(f.reply.Records))}
-		for i, record := range f.reply.Records {
-			page.Changes[i] = Change{string(record.Key), record.Kind == wire.KindTombstone, newValue(record.Value)}
-		}
-		cursor, isLast := reader.Cursor(), !o.follow && reader.CaughtUp()
-		if len(page.Changes) == 0 && cursor.Timestamp == reported.Timestamp && cursor.Missing == reported.Missing && !isLast {
-			continue
-		}
-		if reported = cursor; cursor.Timestamp > 0 {
-			page.Cursor = Cursor(wire.FormatCursor(cursor, o.prefix))
-		}
-		if !yield(page, nil) || isLast {
-			return nil
-		}
+func (it *feedIteration) run(ctx context.Context, since wire.Watermark) (err error) {
+	if !it.allowsMissing && (it.ns.Mode() != Linearizable || !it.ns.client.cluster.Coordinates()) {
+		since.Missing = wire.Exceptions{}
 	}
-}
-
-func (ns *Namespace) fetchChanges(ctx context.Context, f *feedFetch, wait, timeout time.Duration) {
-	changes, isFirst := &f.request, f.info == nil
-	changes.WaitMs = uint32(wait.Milliseconds())
-	r := request{opcode: wire.OpChanges, ns: ns, info: cmp.Or(f.info, ns.info.Load()), pinned: !isFirst}
-	r.message = &message{
-		token: func(namespace uint32) uint64 {
-			if isFirst {
-				changes.Ranges = []wire.TokenRange{wire.Tokens(namespace)}
-			}
-			return changes.Ranges[0].First
-		},
-		encode: func(b []byte, conn *cluster.Conn, namespace uint32) ([]byte, error) {
-			if !conn.Server.Has(wire.FeatureChanges) {
-				return b, refusal(wire.Unsupported, "the node does not support change feeds")
-			}
-			return changes.Append(b, namespace), checkLimit("prefix", len(changes.Prefix), conn.Server.KeySizeMax)
-		},
-		decode: func(body []byte, _ *cluster.Conn) (err error) {
-			if changes.AllowsMissing {
-				f.reply, err = wire.DecodeChangesWithExceptions(body)
-			} else {
-				f.reply, err = wire.DecodeChanges(body)
-			}
+	var tracker feed.Tracker
+	if it.reportsExpiry && since.Timestamp != 0 {
+		if since, err = it.learnKeys(ctx, &tracker, since); err != nil || it.hasEnded {
 			return err
-		},
-		failed: func(status wire.Status) {
-			if status != wire.Busy && status != wire.RateLimited {
-				changes.Position = wire.Position{}
-				changes.WantPresent = changes.WantPresent && !f.lane.MayDeferPresent
-			}
-		},
+		}
 	}
-	// The server waits for at most half of a request's time.
-	timeout = min(cmp.Or(timeout, ns.client.timeout), timeoutMax) + 2*wait
-	started, call := cluster.Now(), ns.client.newCall(ctx, max(feedRetryTime, timeout))
-	call.attemptTimeout = timeout
-	f.err = call.run(&r)
-	f.info = r.info
+	reader := it.open(ctx, feed.NewReader(since, it.prefix, !it.follow))
+	defer reader.close()
+	if it.reportsExpiry {
+		return it.readTracked(newExpiryReader(reader, &tracker))
+	}
+	return it.read(reader)
+}
 
-	// A server that has nothing new, but does not wait, must not be polled in a tight loop.
-	reply := &f.reply
-	isStalled := reply.End && len(reply.Records) == 0 && reply.Watermark.Reach() <= changes.Since.Reach()
-	if f.err == nil && isStalled && !changes.WantPresent {
-		ns.client.cluster.Sleep(ctx, started+feedPollPause-cluster.Now())
+func (it *feedIteration) open(ctx context.Context, lanes *feed.Reader) *feedReader {
+	settings := feedSettings{timeout: it.timeout, allowsMissing: it.allowsMissing, isEndless: it.follow && it.timeout == 0}
+	return it.ns.newFeedReader(ctx, lanes, settings)
+}
+
+func (it *feedIteration) read(reader *feedReader) error {
+	for !it.hasEnded {
+		records, err := reader.next()
+		if err != nil {
+			return err
+		}
+		changes := make([]Change, len(records))
+		for i, record := range records {
+			changes[i] = newChange(record)
+		}
+		it.hasEnded = !it.follow && reader.lanes.CaughtUp()
+		it.deliver(changes, reader.lanes.Cursor())
+	}
+	return nil
+}
+
+func (it *feedIteration) readTracked(reader *expiryReader) error {
+	for !it.hasEnded {
+		step, err := reader.next()
+		if err != nil {
+			return err
+		}
+		it.hasEnded = !it.follow && reader.isComplete
+		it.deliver(step.changes, reader.lanes.Cursor())
+	}
+	return nil
+}
+
+// learnKeys reads a full copy, because the keys from before since can expire too. It delivers only the deletes, which
+// include the expired values that a node has compacted. It returns the watermark from which to continue.
+func (it *feedIteration) learnKeys(ctx context.Context, tracker *feed.Tracker, since wire.Watermark) (wire.Watermark, error) {
+	reader := it.open(ctx, feed.NewReader(wire.Watermark{}, it.prefix, false))
+	defer reader.close()
+	for !it.hasEnded && reader.lanes.Cursor().Timestamp == 0 {
+		records, err := reader.next()
+		if err != nil {
+			return since, err
+		}
+		var deletes []wire.Record
+		for _, record := range records {
+			if record.Kind == wire.KindTombstone {
+				deletes = append(deletes, record)
+			} else {
+				tracker.Learn(record)
+			}
+		}
+		it.deliver(track(tracker, deletes).changes, wire.Watermark{})
+	}
+	// A replica that lags behind since may have omitted keys.
+	if copied := reader.lanes.Cursor(); copied.Timestamp < since.Timestamp || copied.Reach() < since.Reach() {
+		copied.Generation = since.Generation
+		since = since.Min(copied)
+	}
+	return since, nil
+}
+
+// deliver omits a page that contains nothing new, unless it is the last.
+func (it *feedIteration) deliver(changes []Change, cursor wire.Watermark) {
+	if len(changes) == 0 && cursor.Timestamp == it.reported.Timestamp && cursor.Missing == it.reported.Missing && !it.hasEnded {
+		return
+	}
+	page := ChangePage{Changes: changes}
+	if it.reported = cursor; cursor.Timestamp > 0 {
+		page.Cursor = Cursor(wire.FormatCursor(cursor, it.prefix))
+	}
+	if !it.yield(page, nil) {
+		it.hasEnded = true
 	}
 }

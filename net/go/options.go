@@ -33,6 +33,7 @@ const (
 	forAdmin
 	forAdd
 	forLock
+	forMirror
 
 	// The operations of a batch share its timeout, so an option for one operation needs this use too.
 	forOperation
@@ -46,6 +47,7 @@ type options struct {
 	prefix            string
 	follow            bool
 	allowsMissing     bool
+	reportsExpiry     bool
 	pageSize          int
 	segment, segments uint64
 	wait              time.Duration
@@ -82,7 +84,7 @@ func (o *options) require(condition bool, message string) {
 
 // Timeout replaces [Config.Timeout] for one call, or for each page of an iterator.
 func Timeout(d time.Duration) Option {
-	return Option{"Timeout", ^(forOperation | forLock), func(o *options) {
+	return Option{"Timeout", ^(forOperation | forLock | forMirror), func(o *options) {
 		o.timeout = d
 		o.require(d > 0, "the timeout must be positive")
 	}}
@@ -221,8 +223,9 @@ func Segment(index, count int) Option {
 
 // AllowMissingNodes makes a feed continue, and end, without the writes that only a crashed or unreachable node may have.
 // [Cursor.MissingNodes] then names those nodes, and a reader that continues from the cursor receives their writes later.
+// A [Mirror] becomes ready, and counts as current, without those writes.
 func AllowMissingNodes() Option {
-	return Option{"AllowMissingNodes", forChanges, func(o *options) { o.allowsMissing = true }}
+	return Option{"AllowMissingNodes", forChanges | forMirror, func(o *options) { o.allowsMissing = true }}
 }
 
 // KeyPrefix restricts a feed to the keys, or the groups of items, that begin with prefix.
@@ -230,7 +233,17 @@ func KeyPrefix(prefix string) Option {
 	return Option{"KeyPrefix", forChanges, func(o *options) { o.prefix = prefix }}
 }
 
-// Follow makes a feed wait for further changes instead of ending when it has caught up.
+// ReportExpiry makes a feed deliver a delete with [Change.Expired] when a value has expired, and omit renewals: puts that
+// change only the expiry time of a value with a TTL. The delete has the version of the value, and replaces that value.
+//
+// The reader keeps about 200 bytes for each key with a TTL, and reads a key to confirm its expiry. If it continues from
+// a cursor, it first reads a full copy to find those keys, and can repeat earlier deletes.
+func ReportExpiry() Option {
+	return Option{"ReportExpiry", forChanges, func(o *options) { o.reportsExpiry = true }}
+}
+
+// Follow makes a feed wait for further changes instead of ending when it has caught up. Without the option [Timeout],
+// the feed also outlasts any outage.
 func Follow() Option {
 	return Option{"Follow", forChanges, func(o *options) { o.follow = true }}
 }

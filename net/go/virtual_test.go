@@ -63,6 +63,8 @@ type virtual struct {
 	arrivals []arrival
 	marked   atomic.Int32 // Frames with the flag HEDGED.
 
+	isReplaced atomic.Bool // The nodes belong to another cluster.
+
 	// Both may sleep. stall precedes the handling of every message, including HELLO and PING.
 	stall   func(node int)
 	respond func(index int, a arrival) *mockReply
@@ -139,6 +141,9 @@ func (v *virtual) serve(node int, conn net.Conn) {
 func (v *virtual) process(node int, opcode wire.Opcode, body []byte) *mockReply {
 	switch opcode {
 	case wire.OpHello:
+		if v.isReplaced.Load() {
+			return failure(wire.WrongCluster)
+		}
 		if lists := wire.Lists(le.Uint32(body[40:])); lists != wire.ListNodes {
 			return &mockReply{body: v.hello(node, lists)}
 		}

@@ -19,6 +19,9 @@ type Route struct {
 	Prefer   *Node // Without a token: the first choice, or nil.
 	Tried    []*Node
 
+	// Resident is the ID of a node that precedes the token's other replicas, or zero.
+	Resident uint32
+
 	// Unavailable is the last node that has replied UNAVAILABLE, or nil.
 	Unavailable *Node
 
@@ -110,6 +113,12 @@ func (r *ring) choose(route *Route, remote bool) (best replica) {
 	if route.HasToken && len(r.ends) > 0 {
 		run, _ := slices.BinarySearch(r.ends, uint32(route.Token>>(64-r.partitionBits))+1)
 		route.replicas = r.replicas[run]
+		if route.Resident != 0 {
+			i := slices.IndexFunc(route.replicas, func(r replica) bool { return r.node.id == route.Resident })
+			if i >= 0 && isPerfect(route.replicas[i], 0) {
+				return best
+			}
+		}
 		for _, candidate := range route.replicas {
 			if isPerfect(candidate, 0) {
 				return best
@@ -130,6 +139,12 @@ func (r *ring) choose(route *Route, remote bool) (best replica) {
 		}
 	}
 	return best
+}
+
+// IsDown reports whether the node with this ID is in the map, and down.
+func (c *Cluster) IsDown(id uint32) bool {
+	node := c.ring.Load().node(id)
+	return node != nil && node.isDown()
 }
 
 // HasUntried reports whether the next attempt would go to a node that the route has not tried.

@@ -1,5 +1,5 @@
-// Package feed is the state of a change feed's reader: its lanes and their watermarks. It follows "Read a feed" on the
-// protocol page, and does no I/O.
+// Package feed is the state of a change feed's reader: its lanes and their watermarks, which follow "Read a feed" on the
+// protocol page, and the keys that it tracks. The package does no I/O.
 //
 // Every token of the namespace belongs to exactly one lane.
 package feed
@@ -36,13 +36,13 @@ type Reader struct {
 	present uint64
 	leftOut []uint32 // The nodes that present may not cover.
 
-	defersPresent bool
+	wantsPresent, defersPresent bool
 }
 
 // NewReader continues after since, or begins a full copy if since is zero. CaughtUp requires wantPresent.
 func NewReader(since wire.Watermark, prefix string, wantPresent bool) *Reader {
 	lane := &Lane{Request: wire.Changes{Since: since, Prefix: prefix}, lacksPresent: wantPresent}
-	return &Reader{idle: []*Lane{lane}}
+	return &Reader{idle: []*Lane{lane}, wantsPresent: wantPresent}
 }
 
 // LaneCount returns the number of lanes.
@@ -155,8 +155,12 @@ func (r *Reader) Cursor() wire.Watermark {
 
 // CaughtUp reports whether the cursor covers every write that was acknowledged before the first request.
 func (r *Reader) CaughtUp() bool {
-	return !slices.ContainsFunc(r.lanes(), func(l *Lane) bool {
-		return l.lacksPresent || l.Request.Since.Timestamp == 0 || l.Request.Since.Reach() < r.present
+	return r.wantsPresent && !slices.ContainsFunc(r.lanes(), func(l *Lane) bool {
+		since := l.Request.Since
+		if !l.hasEndedPass {
+			since.Missing = wire.Exceptions{} // No majority may have confirmed the reach of a stored cursor.
+		}
+		return l.lacksPresent || since.Timestamp == 0 || since.Reach() < r.present
 	})
 }
 

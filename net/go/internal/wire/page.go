@@ -116,6 +116,7 @@ type Changes struct {
 	WaitMs        uint32
 	WantPresent   bool
 	AllowsMissing bool
+	WantMajority  bool // It requires AllowsMissing.
 	Since         Watermark
 	Position      Position
 	From          uint64
@@ -129,6 +130,9 @@ func (c *Changes) Append(b []byte, namespace uint32) []byte {
 	var flags uint16
 	if c.WantPresent {
 		flags = 1
+	}
+	if c.WantMajority {
+		flags |= 16
 	}
 	after := c.After
 	if c.AllowsMissing {

@@ -61,9 +61,9 @@ check() {
     need checkstyle
     JAVA_ARGS="${quick[*]}" checkstyle -c checkstyle.xml src examples
     rm -rf target
-    # As in the manual, without a server, which only ClusterTest needs.
+    # As in the manual, without a server, which only the cluster tests need.
     ANNULUS_BIN='' maven install
-    run_tests -Dtest=ClusterTest
+    run_tests -Dtest='*ClusterTest'
 
     echo "== test on Java 25"
     newest=$(jdk 25)

@@ -108,9 +108,12 @@ public final class Client implements AutoCloseable {
      * Closes all connections and ends the client's threads. Running calls fail: a write that was sent with
      * {@link MayBeAppliedException}, and every other call, also a later one, with {@link NotStartedException}. Unless
      * it is called from a callback, this method waits up to 5 s for running callbacks to return.
+     *
+     * <p>Before that, it reports the client's locks as lost, and then tries to release them for up to one timeout.
      */
     @Override
     public void close() {
+        engine.locks.close(timeout);
         engine.close();
     }
 

@@ -43,7 +43,10 @@ public final class Cursor {
         return parts.length < 3 ? cursor : cursor.withSuffix("-" + parts[2]);
     }
 
-    /** Returns the nodes whose writes the reader may lack. See {@link FeedOptions#allowMissingNodes}. */
+    /**
+     * Returns the nodes that the feed has not waited for. The reader may lack their writes, but only with
+     * {@link FeedOptions#allowMissingNodes} can those be acknowledged writes.
+     */
     public List<Integer> missingNodes() {
         return watermark.missing().ids();
     }

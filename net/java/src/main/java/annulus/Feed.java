@@ -4,18 +4,19 @@ import annulus.internal.Engine;
 import java.util.concurrent.CompletableFuture;
 
 /**
- * A reader of a namespace's change feed. It repeats a failed request for 30 s before it reports the error, and the next
- * call then continues at the same place. After a {@link Status} that begins with {@code CURSOR_}, discard all changes
- * and begin a full copy.
+ * A reader of a namespace's change feed. It repeats a failed request until it is refused, even if all nodes are down.
+ * With {@link FeedOptions#untilCaughtUp}, it reports the error after 30 s, and the next call then continues at the same
+ * place. After a {@link Status} that begins with {@code CURSOR_}, discard all changes and begin a full copy.
  */
 public final class Feed implements AutoCloseable {
     private final Engine engine;
-    private final FeedReader reader;
+    private final FeedSource reader;
     private final PageHandover<FeedPage> handover;
 
     Feed(Namespace namespace, FeedOptions options) {
         engine = namespace.engine;
-        reader = new FeedReader(namespace, options);
+        reader = options.has(FeedOptions.Flag.REPORTS_EXPIRY) ? TrackedReader.forFeed(namespace, options)
+                : new FeedReader(namespace, options);
         handover = new PageHandover<>(reader);
     }
 

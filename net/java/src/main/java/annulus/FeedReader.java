@@ -1,11 +1,14 @@
 package annulus;
 
+import annulus.FeedOptions.Flag;
 import annulus.internal.Binding;
 import annulus.internal.Loop;
+import annulus.internal.Scope;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.HashSet;
 import java.util.List;
+import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
@@ -14,16 +17,23 @@ import java.util.concurrent.CompletableFuture;
  * Reads all lanes of a feed concurrently (rule 43). A lane advances only when the application takes its page, so each
  * lane buffers at most one page, and no cursor precedes its records. Futures complete outside the lock.
  */
-final class FeedReader implements PageSource<FeedPage> {
-    private static final long PATIENCE = 30 * Loop.SECOND;
+final class FeedReader implements FeedSource {
+    /** How long a feed that ends repeats a failed request. */
+    static final long PATIENCE = 30 * Loop.SECOND;
+
     private static final int BUFFER_SIZE = 32 << 20;
     /** Bounds the memory that replies with unserved ranges can claim. */
     private static final int LANES_MAX = 1 << 16;
+
+    /** Tests shorten it. */
+    long patience = PATIENCE;
 
     private final Namespace namespace;
     private final FeedOptions options;
     private final List<Lane> lanes = new ArrayList<>();
     private final Set<ChangesCall> running = new HashSet<>();
+    /** The calls that are no longer needed, and must be cancelled outside the lock. */
+    private final List<ChangesCall> obsolete = new ArrayList<>();
     private final ArrayDeque<Arrival> arrivals = new ArrayDeque<>();
     private CompletableFuture<FeedPage> waiter;
     private Binding binding;
@@ -32,6 +42,7 @@ final class FeedReader implements PageSource<FeedPage> {
     private final Set<Integer> leftOut = new HashSet<>();
     /** A request has failed. {@code present} needs every node, so all lanes then deliver one pass of records first. */
     private boolean defersPresent;
+    private boolean avoidsExceptions;
     private boolean hasEnded;
 
     private record Arrival(ChangesCall call, Lane.Reply reply, Throwable error) { }
@@ -40,8 +51,20 @@ final class FeedReader implements PageSource<FeedPage> {
         this.namespace = namespace;
         this.options = options;
         Watermark since = options.since == null ? Watermark.ZERO : options.since.watermark;
-        since = options.allowsMissingNodes ? since : since.with(MissingNodes.NONE);
-        lanes.add(new Lane(since, options.endsWhenCaughtUp));
+        boolean keepsExceptions = options.has(Flag.ALLOWS_MISSING_NODES) || options.has(Flag.PREFERS_EXCEPTIONS)
+                || namespace.mode() == NamespaceMode.LINEARIZABLE;
+        lanes.add(new Lane(keepsExceptions ? since : since.with(MissingNodes.NONE),
+                options.has(Flag.ENDS_WHEN_CAUGHT_UP)));
+    }
+
+    /** Returns the namespace that has replied, or null before the first page. */
+    synchronized Binding binding() {
+        return binding;
+    }
+
+    /** Returns why a lane is repeating its request, unless none is. */
+    synchronized Optional<NotStartedException> failure() {
+        return lanes.stream().map(lane -> lane.failure).filter(Objects::nonNull).findAny();
     }
 
     @Override
@@ -59,7 +82,8 @@ final class FeedReader implements PageSource<FeedPage> {
         return page;
     }
 
-    void close() {
+    @Override
+    public void close() {
         synchronized (this) {
             hasEnded = true;
         }
@@ -80,6 +104,9 @@ final class FeedReader implements PageSource<FeedPage> {
 
     private synchronized List<ChangesCall> newCalls() {
         List<ChangesCall> calls = new ArrayList<>();
+        if (!options.has(Flag.ENDS_WHEN_CAUGHT_UP)) {
+            interruptForMerges();
+        }
         for (int i = 0; i < lanes.size() && !hasEnded; i++) {
             Lane lane = lanes.get(i);
             if (lane.isBusy) {
@@ -92,27 +119,50 @@ final class FeedReader implements PageSource<FeedPage> {
             }
             // A lane that can merge with a busy one waits for that lane's reply.
             if (lanes.stream().noneMatch(other -> other.isBusy && lane.canMerge(other))) {
-                int pageSize = Math.max(16 << 10, Math.min(1 << 20, BUFFER_SIZE / lanes.size()));
-                ChangesCall call = new ChangesCall(namespace, options, lane, pageSize);
-                call.mayDeferPresent = lane.needsPresent && lanes.stream().anyMatch(other -> !other.hasEndedPass);
-                lane.defersPresent = defersPresent && call.mayDeferPresent;
-                call.pin(binding);
-                call.delay(lane.failingSince < 0 ? 0 : 100 * Loop.MS);
-                lane.isBusy = true;
-                calls.add(call);
+                calls.add(newCall(lane));
             }
         }
         running.addAll(calls);
         return calls;
     }
 
-    private synchronized List<ChangesCall> takeObsoleteCalls() {
-        if (!hasEnded) {
-            return List.of();
+    private ChangesCall newCall(Lane lane) {
+        int pageSize = Math.max(16 << 10, Math.min(1 << 20, BUFFER_SIZE / lanes.size()));
+        ChangesCall call = new ChangesCall(namespace, options, lane, pageSize);
+        call.mayDeferPresent = lane.needsPresent && lanes.stream().anyMatch(other -> !other.hasEndedPass);
+        call.avoidsExceptions = avoidsExceptions;
+        lane.defersPresent = defersPresent && call.mayDeferPresent;
+        call.pin(binding);
+        call.delay(lane.failingSince < 0 ? 0 : call.feedPause());
+        if (options.has(Flag.RUNS_IN_BACKGROUND)) {
+            call.completeIn(Scope.BACKGROUND);
         }
-        List<ChangesCall> calls = List.copyOf(running);
-        running.clear();
-        arrivals.clear();
+        lane.isBusy = true;
+        lane.call = call;
+        return call;
+    }
+
+    /** A node can hold a request for 1 s, which would delay the changes of an idle lane that waits to merge with it. */
+    private void interruptForMerges() {
+        for (Lane idle : lanes.stream().filter(lane -> !lane.isBusy).toList()) {
+            for (int i = lanes.size() - 1; i >= 0; i--) {
+                Lane busy = lanes.get(i);
+                if (busy.isBusy && idle.canMerge(busy) && running.remove(busy.call)) {
+                    obsolete.add(busy.call);
+                    idle.merge(lanes.remove(i));
+                }
+            }
+        }
+    }
+
+    private synchronized List<ChangesCall> takeObsoleteCalls() {
+        if (hasEnded) {
+            obsolete.addAll(running);
+            running.clear();
+            arrivals.clear();
+        }
+        List<ChangesCall> calls = List.copyOf(obsolete);
+        obsolete.clear();
         return calls;
     }
 
@@ -120,12 +170,20 @@ final class FeedReader implements PageSource<FeedPage> {
         Lane lane = arrival.call.lane;
         boolean repeats = false;
         synchronized (this) {
-            running.remove(arrival.call);
+            if (!running.remove(arrival.call)) {
+                return;
+            }
             defersPresent |= lane.defersPresent || arrival.error != null;
             if (arrival.error instanceof NotStartedException error) {
                 lane.position = ChangesCall.keepsPosition(error.status()) ? lane.position : Lane.Position.ZERO;
                 lane.failingSince = lane.failingSince < 0 ? arrival.call.startedAt : lane.failingSince;
-                repeats = Loop.time() - lane.failingSince < PATIENCE && !namespace.engine.isClosed();
+                lane.failure = error;
+                repeats = (options.has(Flag.PERSISTS) || Loop.time() - lane.failingSince < patience)
+                        && !namespace.engine.isClosed();
+            } else if (arrival.error instanceof RefusedException error && error.status() == Status.UNSUPPORTED
+                    && arrival.call.hasOptionalFlags()) {
+                avoidsExceptions |= !arrival.call.lacksFeature();
+                repeats = true;
             }
             if (repeats) {
                 lane.isBusy = false;
@@ -168,7 +226,7 @@ final class FeedReader implements PageSource<FeedPage> {
         present = Long.compareUnsigned(reply.present(), present) > 0 ? reply.present() : present;
         Watermark lowest = lanes.stream().map(lane -> lane.since).reduce(Watermark::min).orElseThrow();
         boolean isValid = lowest.timestamp() != 0;
-        hasEnded = options.endsWhenCaughtUp && isValid && lanes.stream()
+        hasEnded = options.has(Flag.ENDS_WHEN_CAUGHT_UP) && isValid && lanes.stream()
                 .allMatch(lane -> !lane.needsPresent && Long.compareUnsigned(lane.since.reach(), present) >= 0);
         lowest = lowest.with(MissingNodes.of(lowest.reach(), lowest.missing().ids(), leftOut));
         List<Change> changes = reply.page().rows().stream().map(row -> new Change(row.key(), row.value().version(),

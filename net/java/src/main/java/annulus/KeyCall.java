@@ -14,6 +14,8 @@ final class KeyCall<T> extends Call<T> {
     /** The only conversion that needs no context. */
     static final Function<Object, Optional<byte[]>> TO_BYTES = answer -> ((Entry) answer).value().map(Value::bytes);
     static final Function<Object, Entry> TO_ENTRY = Entry.class::cast;
+    /** Makes a GET omit the values. The version is {@link Watcher#ABSENT} if the key has none. */
+    static final Function<Object, Version> TO_VERSION = answer -> Watcher.versionOf((Entry) answer);
     static final Function<Object, WriteResult> TO_WRITTEN = WriteResult.class::cast;
     /** Makes a PUT an ADD, whose value is the delta, and whose reply has the sum as its context. */
     static final Function<Object, Long> TO_SUM = answer -> new Reader(((WriteResult) answer).context()).i64();
@@ -23,6 +25,7 @@ final class KeyCall<T> extends Call<T> {
     private static final int TTL = 1 << 6;
     private static final int CONTEXT = 1 << 7;
     private static final int ONCE = 1 << 8;
+    private static final int VERSION_ONLY = 1 << 9;
     private static final int STALE_OK = 1 << 10;
     private static final int NO_CONTEXT = 1 << 11;
     private static final int ADD = 1 << 15;
@@ -39,7 +42,7 @@ final class KeyCall<T> extends Call<T> {
         extras = namespace.extras;
         level = operation.verb() == Wire.GET ? namespace.readLevel : namespace.writeLevel;
         if (isAdd()) {
-            omitsIdempotencyKey = true;
+            idempotencyFeatures |= Hello.COORDINATION;
             requireLinearizable("add");
         }
     }
@@ -98,13 +101,7 @@ final class KeyCall<T> extends Call<T> {
             flags |= ONCE;
             size += 16;
         }
-        if (TO_BYTES.equals(conversion) && server.has(Hello.NO_CONTEXT)) {
-            flags |= NO_CONTEXT;
-        }
-        if (isAdd()) {
-            Checks.feature(server, Hello.ADD, "add");
-            flags |= ADD;
-        }
+        flags |= conversionFlags(server);
         int stalenessMs = operation.verb() == Wire.GET ? extras.stalenessMs() : 0;
         flags |= stalenessMs > 0 && extras.acceptsStale() ? STALE_OK : 0;
         ByteBuffer body = Wire.buffer(size).putInt(binding.id()).putInt(level.code | operation.verb() << 24)
@@ -125,6 +122,15 @@ final class KeyCall<T> extends Call<T> {
             body.putLong(idempotencyKey.client()).putLong(idempotencyKey.number());
         }
         return body.put(key).put(value).array();
+    }
+
+    private int conversionFlags(Hello server) {
+        if (isAdd()) {
+            Checks.feature(server, Hello.ADD, "add");
+            return ADD;
+        }
+        int noContext = server.has(Hello.NO_CONTEXT) ? NO_CONTEXT : 0;
+        return TO_VERSION.equals(conversion) ? VERSION_ONLY | noContext : TO_BYTES.equals(conversion) ? noContext : 0;
     }
 
     private static long ttlField(WriteOptions options, Hello server) {

@@ -3,7 +3,7 @@ package annulus;
 import static annulus.internal.Loop.MS;
 
 import annulus.internal.Engine;
-import annulus.internal.Loop;
+import annulus.internal.LockRegistry;
 import annulus.internal.Scope;
 import annulus.internal.Stage;
 import java.util.concurrent.CompletableFuture;
@@ -16,15 +16,19 @@ public final class KeyLock implements AutoCloseable {
     /** Its result is done once the lock is no longer held. */
     private final Sequence<Void> renewals;
     private final Sequence<Void> expiry;
+    private final LockRegistry.Member member = new LockRegistry.Member(this::end, this::release);
+    private volatile boolean awaitsRelease;
     private volatile Version version;
+    /** By the clock that includes suspensions. */
     private volatile long renewedAt;
-    private volatile boolean isReleased;
+    /** The latest release, or null. Guarded by the claim. */
+    private CompletableFuture<Void> release;
 
     KeyLock(LockClaim claim, Version version, long renewedAt) {
         this.claim = claim;
         this.version = version;
         this.renewedAt = renewedAt;
-        engine = claim.namespace.engine;
+        engine = claim.engine;
         token = version.timestamp();
         renewals = new Sequence<>(engine, Scope.BACKGROUND);
         expiry = new Sequence<>(engine, Scope.BACKGROUND);
@@ -38,10 +42,10 @@ public final class KeyLock implements AutoCloseable {
         return token;
     }
 
-    /** Returns whether the lock is still held. This reads the clock, so it is correct directly after a pause. */
+    /** Returns whether the lock is still held. This is correct directly after a pause or a suspension. */
     public boolean isHeld() {
         synchronized (claim) {
-            return Loop.time() < renewedAt + claim.lease && !renewals.result.isDone() && !engine.isClosed();
+            return leaseLeft() > 0 && !renewals.result.isDone() && !engine.locks.isClosing() && !engine.isClosed();
         }
     }
 
@@ -53,7 +57,7 @@ public final class KeyLock implements AutoCloseable {
     /** Releases the lock. This also succeeds if the lock is lost or closed. After an error, the TTL frees the key. */
     @Override
     public void close() {
-        end();
+        endForRelease();
         // Interrupting the holder is a usual way to stop it, and must not fail the release.
         boolean isInterrupted = Thread.interrupted();
         try {
@@ -67,46 +71,74 @@ public final class KeyLock implements AutoCloseable {
 
     /** Starts {@link #close}. Cancelling the future does not stop the release. */
     public CompletableFuture<Void> closeAsync() {
-        end();
-        if (isReleased) {
-            return CompletableFuture.completedFuture(null);
-        }
-        CompletableFuture<Void> release = claim.release(version);
+        endForRelease();
+        CompletableFuture<Void> started = release();
+        engine.locks.remove(member);
         CompletableFuture<Void> result = new Stage<>();
-        Futures.onEnd(release, (nothing, error) -> {
-            if (error == null) {
-                isReleased = true;
-            }
-            Futures.forward(release, result);
-        });
+        Futures.forward(started, result);
         return result;
     }
 
-    void keep() {
+    /** Starts the renewals. Returns false if the client is closing. */
+    boolean keep() {
+        if (!engine.locks.add(member)) {
+            return false;
+        }
+        Futures.onEnd(renewals.result, (nothing, error) -> {
+            if (!awaitsRelease) {
+                engine.locks.remove(member);
+            }
+        });
         Futures.partOf(renewals.result, expiry.result);
         checkLease();
         awaitRenewal();
+        return true;
+    }
+
+    /** Stops the renewals and reports the loss. */
+    void end() {
+        renewals.result.complete(null);
+    }
+
+    /** The lock stays registered, because a callback of the loss may close the client before the release begins. */
+    private void endForRelease() {
+        awaitsRelease = true;
+        end();
+    }
+
+    private CompletableFuture<Void> release() {
+        synchronized (claim) {
+            if (release == null || release.isCompletedExceptionally()) {
+                release = engine.locks.track(LockRelease.ofHolder(claim, version, renewedAt + claim.ttl));
+            }
+            return release;
+        }
+    }
+
+    private long leaseLeft() {
+        return renewedAt + claim.lease - engine.clock.now();
     }
 
     private void checkLease() {
         if (isHeld()) {
-            expiry.pause(renewedAt + claim.lease - Loop.time(), this::checkLease);
+            expiry.pause(leaseLeft(), this::checkLease);
         } else {
             end();
         }
     }
 
     private void awaitRenewal() {
-        renewals.pause(renewedAt + claim.lease / 3 - Loop.time(), this::renew);
+        renewals.pause(renewedAt + claim.lease / 3 - engine.clock.now(), this::renew);
     }
 
+    /** A request's timeout ends with the lease, so that no pause that a node requires can outlast the lease. */
     private void renew() {
-        long began = Loop.time();
+        long began = engine.clock.now();
         if (!isHeld()) {
             end();
             return;
         }
-        renewals.run(claim.put(version), (written, error) -> {
+        renewals.run(claim.put(version, leaseLeft()), (written, error) -> {
             if (error == null) {
                 version = written.version();
                 synchronized (claim) {
@@ -123,7 +155,7 @@ public final class KeyLock implements AutoCloseable {
 
     /** An uncertain renewal may have been applied. Its time is unknown, so the next one is due at once. */
     private void findVersion() {
-        renewals.run(claim.read(), (entry, error) -> {
+        renewals.run(claim.read(leaseLeft()), (entry, error) -> {
             if (error != null) {
                 retry(error);
             } else if (claim.isStoredIn(entry)) {
@@ -141,9 +173,5 @@ public final class KeyLock implements AutoCloseable {
         } else {
             renewals.pause(Sequence.random(50 * MS, 150 * MS), this::renew);
         }
-    }
-
-    private void end() {
-        renewals.result.complete(null);
     }
 }

@@ -22,6 +22,9 @@ final class Lane {
     boolean hasEndedPass;
     /** Whether a request is in flight, or its reply waits for the application. */
     boolean isBusy;
+    /** The latest request, and why the one before it has failed. Either can be null. */
+    ChangesCall call;
+    NotStartedException failure;
     /** When the lane's requests began to fail, or a negative number. */
     long failingSince = -1;
 

@@ -25,9 +25,10 @@ import java.util.function.Function;
  * <p>If the namespace is dropped and created again, the handle switches to the new one. If only one of the two has
  * ordered items, the handle's calls fail with {@link Status#NO_NAMESPACE} instead, and you must open it again.
  *
- * <p>One caller's calls on one key take effect in the order in which they started, even if they are asynchronous.
- * Scans, ranges and {@linkplain #deleteRange range deletes} are not part of this order. Calls copy the arrays that
- * they are given. The {@linkplain annulus package} describes errors, callbacks and cancellation.
+ * <p>One caller's calls on one key take effect in the order in which they started, even if they are asynchronous. A
+ * blocking call waits at most 50 ms for the calls of other threads. Scans, ranges and
+ * {@linkplain #deleteRange range deletes} are not part of this order. Calls copy the arrays that they are given.
+ * The {@linkplain annulus package} describes errors, callbacks and cancellation.
  */
 public final class Namespace {
     final Engine engine;
@@ -221,7 +222,8 @@ public final class Namespace {
 
     /**
      * Atomically adds to a key of a linearizable namespace, and returns the sum. The key stores decimal text, and
-     * counts as 0 if it is absent. The call is never resent after an unknown outcome.
+     * counts as 0 if it is absent. From format version 6, the call is retried and hedged like a put, and still applied
+     * at most once.
      *
      * @param options the expiry of a new key; an existing key keeps its own
      * @throws RefusedException with {@link RefusedException#NOT_INTEGER} or {@link RefusedException#OVERFLOW}
@@ -251,8 +253,8 @@ public final class Namespace {
     }
 
     /**
-     * Waits until a key of a linearizable namespace is absent, and then holds it. Locks are not reentrant, and waiters
-     * are not served in order.
+     * Waits until a key of a linearizable namespace is absent, and then holds it. Locks are not reentrant. From format
+     * version 6, waiters are served in order. A call that fails or is cancelled does not leave the lock taken.
      *
      * @throws ConditionFailedException if the lock is still held after {@link LockOptions#maxWait}
      */
@@ -336,6 +338,16 @@ public final class Namespace {
         return new Feed(this, options);
     }
 
+    /** Calls {@link #mirror(MirrorOptions)} for the keys, or the groups of ordered items, with a prefix in UTF-8. */
+    public Mirror mirror(String prefix) {
+        return mirror(new MirrorOptions().prefix(prefix));
+    }
+
+    /** Starts a local copy that the change feed keeps current, and returns without waiting for it. */
+    public Mirror mirror(MirrorOptions options) {
+        return new Mirror(this, Objects.requireNonNull(options, "options"));
+    }
+
     /** With a {@code binding}, the batch does not follow a namespace that is created again. */
     CompletableFuture<List<Outcome>> execute(Batch batch, Binding binding) {
         return execute(batch, binding, Order.HOLD);
@@ -359,6 +371,9 @@ public final class Namespace {
             int index = calls.size();
             KeyCall<Object> call = new KeyCall<>(this, operation, Function.identity(), timeout, now);
             call.orderBy(operation.key(), orders.getOrDefault(operation.key(), Order.HOLD));
+            if (order == Order.WAIT) {
+                call.markBlocking();
+            }
             call.pin(binding);
             Futures.onEnd(Futures.partOf(result, call.future), (value, error) -> {
                 outcomes[index] = new Outcome(error == null ? value : error);
@@ -374,6 +389,11 @@ public final class Namespace {
 
     Order order(Order usual) {
         return extras.isOrdered ? usual : Order.NONE;
+    }
+
+    /** Returns a handle for the driver's own reads, to which the application's limit of staleness does not apply. */
+    Namespace withoutExtras() {
+        return with(new Extras(0, false, false));
     }
 
     private Namespace with(Extras changed) {

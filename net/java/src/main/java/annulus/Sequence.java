@@ -12,8 +12,8 @@ import java.util.function.BiConsumer;
 /** Runs any number of calls, one after another and in constant memory, until its result is completed or cancelled. */
 final class Sequence<R> {
     final CompletableFuture<R> result = new Stage<>();
+    final Engine engine;
 
-    private final Engine engine;
     private final Scope scope;
     private volatile Call<?> current;
 

@@ -10,7 +10,7 @@ public final class Value {
     private final byte[] bytes;
     private final Version version;
     /** Unsigned, since the protocol's epoch; 0 for never. */
-    private final long expiryMs;
+    final long expiryMs;
 
     Value(byte[] bytes, Version version, long expiryMs) {
         this.bytes = bytes;
@@ -35,8 +35,11 @@ public final class Value {
 
     /** Returns when the value expires, or nothing if it never does. */
     public Optional<Instant> expiresAt() {
-        return expiryMs == 0 ? Optional.empty()
-                : Optional.of(Instant.ofEpochMilli(Wire.EPOCH_MS + Math.min(expiryMs & Long.MAX_VALUE, 1L << 62)));
+        return expiryMs == 0 ? Optional.empty() : Optional.of(toInstant(expiryMs));
+    }
+
+    static Instant toInstant(long expiryMs) {
+        return Instant.ofEpochMilli(Wire.EPOCH_MS + Math.min(expiryMs & Long.MAX_VALUE, 1L << 62));
     }
 
     @Override

@@ -5,6 +5,7 @@ import static annulus.internal.Loop.SECOND;
 
 import annulus.internal.Call;
 import annulus.internal.Loop;
+import annulus.internal.Waiter;
 import java.util.function.Consumer;
 
 /** Waits for the next state of a key, through failures of nodes, as part of a watch or a lock (rule 54). */
@@ -13,13 +14,14 @@ final class Watcher {
 
     private static final long WAIT = 30 * SECOND;
     /** Between requests, while nothing changes. */
-    private static final long INTERVAL_MIN = 100 * MS;
+    static final long INTERVAL_MIN = 100 * MS;
 
     private final Namespace namespace;
     private final Key key;
     private final String callName;
     /** From this time on, an unchanged state or a passing failure also ends a wait. */
     private final long until;
+    private final Waiter waiter = new Waiter();
     private Sequence<?> sequence;
     private Consumer<Entry> receiver;
     private Entry known;
@@ -36,6 +38,12 @@ final class Watcher {
         return entry.value().map(Value::version).orElse(ABSENT);
     }
 
+    /** Returns whether a node cannot hold a WATCH, but may serve a GET. */
+    static boolean cannotWait(Throwable error) {
+        return error instanceof AnnulusException failure
+                && (failure.status() == Status.UNSUPPORTED || failure.status() == Status.BUSY);
+    }
+
     /** Delivers the first state, or else one that differs from the last. An error fails the sequence. */
     void next(Sequence<?> within, Consumer<Entry> onState) {
         sequence = within;
@@ -47,7 +55,14 @@ final class Watcher {
         if (known == null) {
             read();
         } else {
-            send(new WatchCall(namespace, known, Math.max(0, Math.min(WAIT, until - Loop.time()))));
+            WatchCall call = new WatchCall(namespace, known, waiter, Math.max(0, Math.min(WAIT, until - Loop.time())));
+            Sequence<?> within = sequence;
+            Futures.onEnd(call.future, (entry, error) -> {
+                if (call.future.isCancelled()) {
+                    within.engine.submit(QueueCall.cancel(namespace, key, waiter));
+                }
+            });
+            send(call);
         }
     }
 
@@ -68,7 +83,7 @@ final class Watcher {
                 receiver.accept(entry);
             } else if (error == null) {
                 sequence.pause(waits ? Math.min(began + INTERVAL_MIN - Loop.time(), left) : 0, this::request);
-            } else if (waits && error instanceof RefusedException refusal && refusal.status() == Status.UNSUPPORTED) {
+            } else if (waits && cannotWait(error)) {
                 sequence.pause(Math.min(Sequence.random(250 * MS, 750 * MS), left), this::read);
             } else if (error instanceof NotStartedException && left > 0) {
                 sequence.pause(Math.min(call.watchPause(), left), this::request);

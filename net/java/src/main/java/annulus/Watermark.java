@@ -42,6 +42,11 @@ record Watermark(long clusterLow, long clusterHigh, long feed, long generation, 
         return Long.compareUnsigned(timestamp, missing.timestamp()) >= 0 ? timestamp : missing.timestamp();
     }
 
+    /** Converts a timestamp to microseconds since the protocol's epoch. */
+    static long toMicros(long timestamp) {
+        return timestamp >>> 12;
+    }
+
     /** Compares unsigned numbers. */
     static long min(long left, long right) {
         return Long.compareUnsigned(left, right) <= 0 ? left : right;

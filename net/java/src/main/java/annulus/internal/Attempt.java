@@ -51,6 +51,9 @@ final class Attempt {
             awaited.wasHedged = true;
             isHedge = true;
         }
+        if (call.waiter != null && connection.hello.has(Hello.COORDINATION)) {
+            call.waiter.connection = connection;
+        }
         request = carrier;
         isUnanswered = true;
         earlier = call.latest;

@@ -10,7 +10,7 @@ public record Binding(int id, int mode) {
         return mode == 0;
     }
 
-    boolean isLinearizable() {
+    public boolean isLinearizable() {
         return mode == 2;
     }
 }

@@ -19,7 +19,14 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     protected IdempotencyKeys.Id idempotencyKey;
     /** Whether the next attempt needs an empty ONCE field, for its timestamp bounds. */
     protected boolean hasBounds;
-    protected boolean omitsIdempotencyKey;
+    /** The features that a connection requires for this write to have an idempotency key. */
+    protected int idempotencyFeatures = Hello.ONCE;
+    /** Whether the call is refused once only another cluster responds. */
+    protected boolean endsAtOtherCluster;
+    /** The ID that the requests of this WATCH have, or null. */
+    protected Waiter waiter;
+    /** Whether this is the CANCEL of {@link #waiter}. */
+    protected boolean isCancel;
 
     final int opcode;
     final Catalog.Entry namespace;
@@ -29,6 +36,9 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     Scope origin = Scope.current();
     Object key;
     Order order = Order.NONE;
+    Thread caller;
+    /** Whether the caller waits for the call, which may then overtake those of other threads. */
+    boolean isBlocking;
     KeyOrder.Line heldLine;
     KeyOrder.Line awaitedLine;
     long delay;
@@ -72,6 +82,7 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     long triedRetryAt;
     /** Whether a refusal has ended the hedging of the unanswered attempts. */
     boolean isRefused;
+    boolean omitsIdempotencyKey;
     /** Whether a node has found a hedge too costly, so that the next one is an ordinary request. */
     boolean isHedgeRefused;
     boolean hasMovedAtOnce;
@@ -92,7 +103,10 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     public enum Order {
         /** Begins at once. */
         NONE,
-        /** Waits for earlier calls. Later calls do not wait, because the caller is blocked and starts none. */
+        /**
+         * Waits for earlier calls, but only briefly for those of other threads. Later calls do not wait, because the
+         * caller is blocked and starts none.
+         */
         WAIT,
         /** Waits for earlier calls, and holds later calls back. */
         HOLD
@@ -114,6 +128,13 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     public final void orderBy(Object orderedKey, Order how) {
         key = orderedKey;
         order = how;
+        caller = Thread.currentThread();
+        isBlocking = how == Order.WAIT;
+    }
+
+    /** Marks an entry of a blocking batch that holds its key for the following entries. */
+    public final void markBlocking() {
+        isBlocking = true;
     }
 
     /** Selects the threads on which the future completes. */
@@ -181,6 +202,11 @@ public abstract class Call<T> implements Loop.Task, Runnable {
 
     protected boolean needsAllReplicas() {
         return false;
+    }
+
+    /** Returns the pause before a page of a feed is requested again. */
+    protected long feedPause() {
+        return 100 * Loop.MS;
     }
 
     /** Called before each retry, with the status of the failed attempt. */
@@ -279,6 +305,7 @@ public abstract class Call<T> implements Loop.Task, Runnable {
 
     @Override
     public final void start() {
+        engine.activate();
         engine.dispatcher.start(this);
     }
 

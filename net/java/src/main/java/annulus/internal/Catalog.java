@@ -31,6 +31,11 @@ public final class Catalog {
             return new Binding(id, binding.mode());
         }
 
+        /** Returns whether the name has received another ID since it had this binding. */
+        public boolean hasReplaced(Binding earlier) {
+            return binding.id() != earlier.id();
+        }
+
         public boolean hasItems() {
             return binding.hasItems();
         }

@@ -78,7 +78,7 @@ final class Cluster {
                 }
             }
         }
-        engine.reports.setGauges(connections, topology.nodes);
+        engine.reports.setGauges(engine.active());
         engine.refresher.renegotiate();
         engine.refresher.maintain(hasFailedNode);
         engine.router.routeWaiting();
@@ -143,7 +143,7 @@ final class Cluster {
             retire(replaced);
         }
         connectFailure = null;
-        engine.reports.setGauges(connections, topology.nodes);
+        engine.reports.setGauges(engine.active());
         engine.connected.complete(null);
         onChange();
     }
@@ -151,8 +151,12 @@ final class Cluster {
     /** Adopts a reply that contains all lists. */
     void adopt(Hello hello) {
         engine.idempotencyKeys.setClock(hello.wallUs, loop.now);
-        topology.adopt(hello);
         engine.catalog.adopt(hello.namespaces);
+        engine.active().forEach(each -> each.cluster.adoptNodes(hello));
+    }
+
+    private void adoptNodes(Hello hello) {
+        topology.adopt(hello);
         for (Connection connection : List.copyOf(connections)) {
             if (connection.node != null && topology.find(connection.node.id) != connection.node) {
                 retire(connection);

@@ -337,6 +337,8 @@ final class Connection {
         hasHedging = reply.has(Hello.HEDGE);
         marksHedges = reply.has(Hello.HEDGED);
         engine.hedges.isOffered |= hasHedging;
+        hello.adoptCoordination(reply);
+        engine.main.isCoordinationOffered |= reply.has(Hello.COORDINATION);
     }
 
     private void onActivity() {

@@ -43,6 +43,29 @@ final class Dispatcher {
         nextSweepAt = Math.min(nextSweepAt, call.deadline);
         if (call.order == Call.Order.NONE || call.namespace.order.enter(call)) {
             begin(call);
+        } else if (call.isBlocking) {
+            loop.schedule(KeyOrder.overtakesAt(call), () -> overtake(call));
+        }
+    }
+
+    private void overtake(Call<?> call) {
+        if (call.awaitedLine == null) {
+            return;
+        }
+        if (KeyOrder.mayOvertake(call)) {
+            KeyOrder.overtake(call, resume);
+        } else {
+            loop.schedule(loop.now + KeyOrder.patience(call), () -> overtake(call));
+        }
+    }
+
+    /** Completes all alarms before their time. */
+    void ringAlarms() {
+        for (Call<?> call = newest, next; call != null; call = next) {
+            next = call.next;
+            if (call instanceof Alarm) {
+                succeed(call, null);
+            }
         }
     }
 
@@ -51,8 +74,20 @@ final class Dispatcher {
             succeed(call, null);
         } else if (call instanceof Alarm) {
             stopIfCancelled(call);
+        } else if (call.isCancel) {
+            beginCancel(call);
         } else if (call.delay > 0) {
             loop.schedule(loop.now + call.delay, () -> route(call));
+        } else {
+            route(call);
+        }
+    }
+
+    /** A CANCEL goes to the shard that has received its waiter's last request. */
+    private void beginCancel(Call<?> call) {
+        call.preferred = call.waiter.connection;
+        if (call.preferred == null) {
+            succeed(call, null);
         } else {
             route(call);
         }
@@ -140,7 +175,8 @@ final class Dispatcher {
         call.hasBounds = hasBounds;
         Hello server = attempt.connection.hello;
         if (call.isWrite()) {
-            boolean isKeyed = call.binding.isLinearizable() && !call.omitsIdempotencyKey && server.has(Hello.ONCE);
+            boolean isKeyed = call.binding.isLinearizable() && !call.omitsIdempotencyKey
+                    && server.has(call.idempotencyFeatures);
             // A repetition needs the same protection as the attempts that may be applied.
             if (call.latest != null && !(call.isCapped() ? hasBounds : isKeyed)) {
                 fail(call, (call.failure != null ? call.failure : Failure.local("no reply")).toException());

@@ -10,37 +10,87 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.function.Supplier;
 
-/** The parts of one client. Any thread may call the public methods. */
+/**
+ * The parts of one client. Any thread may call the public methods.
+ *
+ * <p>A client has a second engine for its locks, so that their requests never wait behind other calls (rule 57). The
+ * two share the loop, the namespaces and the counters, but neither connections nor budgets. The second engine opens no
+ * connection before its first call.
+ */
 public final class Engine {
-    final Loop loop = new Loop();
-    final Reports reports = new Reports(loop.threads);
-    final Catalog catalog = new Catalog();
-    final IdempotencyKeys idempotencyKeys = new IdempotencyKeys();
+    private static final long SUSPENSION_CHECK_INTERVAL = 50 * Loop.MS;
+
+    public final LockRegistry locks;
+    public final BootClock clock;
+
+    /** The engine of the application's calls. It and {@link #lockEngine} can be this one. */
+    final Engine main;
+    final Loop loop;
+    final Reports reports;
+    final Catalog catalog;
+    final IdempotencyKeys idempotencyKeys;
     final CompletableFuture<Void> connected = new CompletableFuture<>();
     final Topology topology;
-    final Hedges hedges = new Hedges(this);
-    final TimestampBounds bounds = new TimestampBounds(this);
+    final Hedges hedges;
+    final TimestampBounds bounds;
     final Dispatcher dispatcher;
     final Retries retries;
     final Router router;
     final Refresher refresher;
     final Cluster cluster;
     Login login;
+    /** Whether any connection has negotiated the feature. Only the field of {@link #main} counts. */
+    volatile boolean isCoordinationOffered;
 
+    private final Engine lockEngine;
     /** The connections that may have something to send. */
     private final List<Connection> dirty = new ArrayList<>();
+    private boolean isActive;
+    private long suspension;
+    private long suspensionCheckAt;
     private volatile Login latestLogin;
     private volatile boolean isClosed;
 
     public Engine(Login login, String dataCentre) {
+        this(login, dataCentre, null);
+    }
+
+    private Engine(Login login, String dataCentre, Engine parent) {
+        boolean isMain = parent == null;
+        main = isMain ? this : parent;
+        loop = isMain ? new Loop() : parent.loop;
+        reports = isMain ? new Reports(loop.threads) : parent.reports;
+        catalog = isMain ? new Catalog() : parent.catalog;
+        idempotencyKeys = isMain ? new IdempotencyKeys() : parent.idempotencyKeys;
+        locks = isMain ? new LockRegistry(this) : parent.locks;
+        clock = isMain ? new BootClock() : parent.clock;
         this.login = login;
         latestLogin = login;
+        isActive = isMain;
         topology = new Topology(dataCentre);
+        hedges = new Hedges(this);
+        bounds = new TimestampBounds(this);
         dispatcher = new Dispatcher(this);
         retries = new Retries(this);
         router = new Router(this);
         refresher = new Refresher(this);
         cluster = new Cluster(this);
+        lockEngine = isMain ? new Engine(login, dataCentre, this) : this;
+    }
+
+    /** Returns the engine for the requests of locks. Its alarms complete early after a suspension of the host. */
+    public Engine lockEngine() {
+        return lockEngine;
+    }
+
+    /** Returns whether a node has offered COORDINATION. Some connections may still lack the feature. */
+    public boolean offersCoordination() {
+        return main.isCoordinationOffered;
+    }
+
+    /** Estimates the servers' clock, in microseconds since the protocol's epoch. */
+    public long serverTimeUs() {
+        return idempotencyKeys.wallUs(Loop.time());
     }
 
     /** Must precede {@link #connect}. */
@@ -71,8 +121,27 @@ public final class Engine {
 
     public <T> CompletableFuture<T> submit(Call<T> call) {
         call.engine = this;
-        loop.submit(call);
+        if (this == main) {
+            loop.submit(call);
+        } else {
+            loop.submitUrgent(call);
+        }
         return call.future;
+    }
+
+    /** Runs a task as a callback, or with null as one of the application. A closed client runs it on this thread. */
+    public void execute(Scope scope, Runnable task) {
+        loop.submitUrgent(new Loop.Task() {
+            @Override
+            public void start() {
+                loop.callbacks.add(task, scope);
+            }
+
+            @Override
+            public void abort() {
+                task.run();
+            }
+        });
     }
 
     public Reports reports() {
@@ -118,7 +187,8 @@ public final class Engine {
             latestLogin = next;
             loop.submit(() -> {
                 login = next;
-                cluster.retireAll();
+                lockEngine.login = next;
+                active().forEach(engine -> engine.cluster.retireAll());
             });
         }
     }
@@ -163,11 +233,27 @@ public final class Engine {
     }
 
     public boolean isClosed() {
-        return isClosed;
+        return main.isClosed;
     }
 
     public void close() {
         loop.stop();
+    }
+
+    /** Called before each call starts. */
+    void activate() {
+        if (!isActive) {
+            isActive = true;
+            topology.copy(main.topology);
+            hedges.isOffered = main.hedges.isOffered;
+            hedges.delays.copyFirstDelay(main.hedges.delays);
+            cluster.opener = main.cluster.opener;
+        }
+    }
+
+    /** Returns the client's engines that may have connections. */
+    List<Engine> active() {
+        return main.lockEngine.isActive ? List.of(main, main.lockEngine) : List.of(main);
     }
 
     void markDirty(Connection connection) {
@@ -178,6 +264,26 @@ public final class Engine {
     }
 
     long poll() {
+        if (!lockEngine.isActive) {
+            return pollOwn();
+        }
+        lockEngine.checkSuspension();
+        return Math.min(lockEngine.pollOwn(), pollOwn());
+    }
+
+    /** An alarm counts no suspension, so it would be late. While one runs, the cluster's ticks wake the loop. */
+    private void checkSuspension() {
+        if (loop.now >= suspensionCheckAt && !dispatcher.isIdle()) {
+            suspensionCheckAt = loop.now + SUSPENSION_CHECK_INTERVAL;
+            long earlier = suspension;
+            suspension = clock.suspension();
+            if (suspension != earlier) {
+                dispatcher.ringAlarms();
+            }
+        }
+    }
+
+    private long pollOwn() {
         dispatcher.sweep();
         cluster.maintain();
         hedges.runTimers();
@@ -192,8 +298,10 @@ public final class Engine {
         isClosed = true;
         Failure reason = Failure.local("the client is closed");
         connected.completeExceptionally(reason.toException());
-        dispatcher.failAll(reason.message());
-        List.copyOf(cluster.connections).forEach(connection -> connection.close(reason));
-        reports.setGauges(List.of(), List.of());
+        for (Engine engine : active()) {
+            engine.dispatcher.failAll(reason.message());
+            List.copyOf(engine.cluster.connections).forEach(connection -> connection.close(reason));
+        }
+        reports.setGauges(List.of());
     }
 }

@@ -21,6 +21,12 @@ final class HedgeDelays {
         handshakeMin = handshakeMin < 0 ? handshake : Math.min(handshakeMin, handshake);
     }
 
+    /** Takes over the first delay of another engine, but not its estimates. */
+    void copyFirstDelay(HedgeDelays other) {
+        serverDelay = other.serverDelay;
+        handshakeMin = other.handshakeMin;
+    }
+
     HedgeDelay of(Call<?> call) {
         boolean isWrite = call.batch == null ? call.isWrite() : call.batch.hasWrites;
         long size = call.batch == null ? call.size() : call.batch.size;

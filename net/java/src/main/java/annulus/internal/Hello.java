@@ -19,6 +19,7 @@ public final class Hello {
     public static final int DEADLINE = 256;
     public static final int ADD = 1024;
     public static final int WATCH = 2048;
+    public static final int COORDINATION = 32768;
 
     static final int HEDGE = 512;
     static final int SHARES = 4096;
@@ -29,8 +30,7 @@ public final class Hello {
     static final int LIST_IPS = 16;
 
     private static final int FEATURES = ONCE | MAP | MOMENT | NO_CONTEXT | GROWTH | READS | ITEMS | CHANGES | DEADLINE
-            | HEDGE | ADD | WATCH
-            | SHARES | IPS | HEDGED;
+            | HEDGE | ADD | WATCH | SHARES | IPS | HEDGED | COORDINATION;
     private static final long MAGIC = 0x0053554c554e4e41L;
     private static final byte[] NAME = "annulus-java".getBytes(StandardCharsets.UTF_8);
 
@@ -57,7 +57,7 @@ public final class Hello {
     final Map<Integer, String> dataCentres = new HashMap<>();
     final Map<String, Binding> namespaces = new HashMap<>();
 
-    private final long features;
+    private long features;
 
     record Member(int id, int shardCount, String address) { }
 
@@ -108,8 +108,14 @@ public final class Hello {
         body.finish();
     }
 
-    public boolean has(int feature) {
-        return (features & feature) != 0;
+    /** Returns whether the connection has all of these features. */
+    public boolean has(int wanted) {
+        return (features & wanted) == wanted;
+    }
+
+    /** COORDINATION depends on the cluster's format version, so it can first appear in a later reply. */
+    void adoptCoordination(Hello later) {
+        features = features & ~COORDINATION | later.features & COORDINATION;
     }
 
     static byte[] request(int shard, byte[] cluster, int lists, byte[] credential) {

@@ -22,7 +22,7 @@ public final class IdempotencyKeys {
     private Call<?>[] writers = new Call<?>[64];
     private int writerCount;
     private long lastNumber;
-    private long wallOffsetUs;
+    private volatile long wallOffsetUs;
 
     public record Id(long client, long number) { }
 
@@ -30,9 +30,14 @@ public final class IdempotencyKeys {
         wallOffsetUs = wallUs - now / 1000;
     }
 
+    /** Estimates the servers' clock. Any thread may call this. */
+    long wallUs(long now) {
+        return wallOffsetUs + now / 1000;
+    }
+
     void acquire(Attempt attempt, long now) {
         Call<?> call = attempt.call;
-        long wallUs = wallOffsetUs + now / 1000;
+        long wallUs = wallUs(now);
         if (attempt.connection.hasHedging) {
             addWriter(call);
             lastNumber = Math.max(wallUs, lastNumber + 1);
@@ -46,7 +51,7 @@ public final class IdempotencyKeys {
 
     /** Gives the call a number above its key's fence. A number far ahead gets a client value that is not reused. */
     void passFence(Call<?> call, long fence, long now) {
-        long wallUs = wallOffsetUs + now / 1000;
+        long wallUs = wallUs(now);
         if (call.writerIndex < 0) {
             addWriter(call);
         }

@@ -2,15 +2,21 @@ package annulus.internal;
 
 import java.util.HashMap;
 import java.util.LinkedHashSet;
+import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.function.Consumer;
 
-/** Holds a call back until the earlier calls on its key have ended, unless both are reads (rules 33 and 38). */
+/**
+ * Holds a call back until the earlier calls on its key have ended, unless both are reads (rules 33 and 38). A blocking
+ * call may overtake the slow calls of other threads, but never a call of its own thread.
+ */
 final class KeyOrder {
     /** Updates that write nothing cannot conflict. After this many in a row, each lets some others begin early. */
     private static final int SKIPS_MIN = 4;
     private static final int EARLY_PER_SKIP = 2;
+    /** Keeps the order of a caller that has changed threads, as long as its calls are answered promptly. */
+    private static final long PATIENCE_MAX = 50 * Loop.MS;
 
     private final Map<Object, Line> lines = new HashMap<>();
 
@@ -19,6 +25,9 @@ final class KeyOrder {
         private int holders;
         private int skips;
         private boolean isExclusive;
+        /** The thread that has started all holders, or null if there are several. */
+        private Thread holdingThread;
+        private long heldSince;
         private Set<Call<?>> waiting;
 
         private boolean admits(Call<?> call) {
@@ -40,6 +49,8 @@ final class KeyOrder {
 
         private void admit(Call<?> call) {
             if (call.order == Call.Order.HOLD) {
+                holdingThread = holders == 0 || holdingThread == call.caller ? call.caller : null;
+                heldSince = call.engine.loop.now;
                 holders++;
                 isExclusive = call.opcode != Wire.GET;
                 call.heldLine = this;
@@ -76,6 +87,41 @@ final class KeyOrder {
         }
     }
 
+    /** Returns how long a blocking call waits for the calls of other threads. */
+    static long patience(Call<?> call) {
+        return Math.max(Loop.MS, Math.min(PATIENCE_MAX, call.timeout / 10));
+    }
+
+    /** Returns when a blocking call that has just begun to wait may first overtake. */
+    static long overtakesAt(Call<?> call) {
+        return call.awaitedLine.heldSince + patience(call);
+    }
+
+    /** Returns whether a waiting call has no earlier call of its own thread to wait for. */
+    static boolean mayOvertake(Call<?> call) {
+        Line line = call.awaitedLine;
+        boolean onlyReads = call.opcode == Wire.GET && call.order == Call.Order.WAIT;
+        if ((line.isExclusive || !onlyReads) && (line.holdingThread == null || line.holdingThread == call.caller)) {
+            return false;
+        }
+        return line.waiting.stream().takeWhile(earlier -> earlier != call)
+                .noneMatch(earlier -> earlier.caller == call.caller && (earlier.opcode != Wire.GET || !onlyReads));
+    }
+
+    /** Resumes a waiting call. It and the other entries of its batch keep their order in a line of their own. */
+    static void overtake(Call<?> call, Consumer<Call<?>> resume) {
+        Line shared = call.awaitedLine;
+        Line own = new Line();
+        own.waiting = new LinkedHashSet<>(call.batch == null ? List.<Call<?>>of(call)
+                : shared.waiting.stream().filter(entry -> entry.batch == call.batch).toList());
+        for (Call<?> entry : own.waiting) {
+            shared.waiting.remove(entry);
+            entry.awaitedLine = own;
+        }
+        own.resumeWaiting(resume);
+        shared.resumeWaiting(resume);
+    }
+
     void noteWrite(Gate gate) {
         Line line = lines.get(gate.key);
         if (line != null) {
@@ -104,7 +150,7 @@ final class KeyOrder {
         line.holders--;
         line.resumeWaiting(resume);
         if (line.holders == 0) {
-            lines.remove(call.key);
+            lines.remove(call.key, line);
         }
     }
 }

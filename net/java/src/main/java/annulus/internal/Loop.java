@@ -39,6 +39,7 @@ public final class Loop {
     long selectedAt;
 
     private final Queue<Task> tasks = new ConcurrentLinkedQueue<>();
+    private final Queue<Task> urgentTasks = new ConcurrentLinkedQueue<>();
     private final PriorityQueue<Timer> timers = new PriorityQueue<>();
     private final AtomicBoolean isSleeping = new AtomicBoolean();
     /** Odd while the loop's thread runs callbacks. Whichever thread makes it even again owns the loop. */
@@ -94,6 +95,16 @@ public final class Loop {
     /** Any thread may call this. */
     void submit(Task task) {
         tasks.add(task);
+        onSubmitted();
+    }
+
+    /** The same for a task that must not wait behind a burst of calls. */
+    void submitUrgent(Task task) {
+        urgentTasks.add(task);
+        onSubmitted();
+    }
+
+    private void onSubmitted() {
         if (isStopped) {
             abortTasks();
         } else if (isSleeping.get() && isSleeping.compareAndSet(true, false)) {
@@ -136,8 +147,13 @@ public final class Loop {
     }
 
     void runTasks() {
-        for (int i = 0; i < TASKS_PER_ITERATION_MAX && !tasks.isEmpty(); i++) {
-            tasks.remove().start();
+        run(urgentTasks);
+        run(tasks);
+    }
+
+    private static void run(Queue<Task> queue) {
+        for (int i = 0; i < TASKS_PER_ITERATION_MAX && !queue.isEmpty(); i++) {
+            queue.remove().start();
         }
     }
 
@@ -155,7 +171,8 @@ public final class Loop {
         long wakeAt = Math.min(poll.getAsLong(), timers.isEmpty() ? Long.MAX_VALUE : timers.peek().at);
         selectedAt = now;
         isSleeping.set(true);
-        if (wakeAt <= now || isStopping || !tasks.isEmpty() || !callbacks.isEmpty() && !callbacks.isBusy()) {
+        if (wakeAt <= now || isStopping || !tasks.isEmpty() || !urgentTasks.isEmpty()
+                || !callbacks.isEmpty() && !callbacks.isBusy()) {
             selector.selectNow(onReady);
         } else {
             callbacks.runElsewhere();
@@ -226,7 +243,12 @@ public final class Loop {
     }
 
     private void abortTasks() {
-        for (Task task = tasks.poll(); task != null; task = tasks.poll()) {
+        abort(urgentTasks);
+        abort(tasks);
+    }
+
+    private static void abort(Queue<Task> queue) {
+        for (Task task = queue.poll(); task != null; task = queue.poll()) {
             task.abort();
         }
     }

@@ -43,6 +43,19 @@ final class Node {
         this.address = address;
     }
 
+    /** Takes over what another engine has learned about the same node. */
+    void copy(Node other) {
+        givenAddress = other.givenAddress;
+        prefersGivenAddress = other.prefersGivenAddress;
+        ip = other.ip;
+        usesIp = other.usesIp;
+        shardCount = other.shardCount;
+        isLocal = other.isLocal;
+        hasFailed = other.isDown();
+        isRefusing = other.isRefusing;
+        downSince = other.downSince;
+    }
+
     boolean isDown() {
         return hasFailed || silentConnections > 0;
     }

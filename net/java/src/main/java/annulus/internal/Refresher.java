@@ -47,15 +47,14 @@ final class Refresher {
         }
     }
 
-    /** Once a node offers hedging, requests it on the connections that were opened before the cluster's upgrade. */
+    /** Once a node offers hedging or coordination, requests them on the connections from before the upgrade. */
     void renegotiate() {
-        if (engine.hedges.isOffered) {
-            for (Connection connection : List.copyOf(engine.cluster.connections)) {
-                if (!connection.hasHedging && connection.state == Connection.State.READY
-                        && engine.loop.now >= connection.renegotiateAt) {
-                    connection.renegotiateAt = engine.loop.now + 10 * SECOND;
-                    fetch(connection, null);
-                }
+        for (Connection connection : List.copyOf(engine.cluster.connections)) {
+            if (connection.state == Connection.State.READY && engine.loop.now >= connection.renegotiateAt
+                    && (engine.hedges.isOffered && !connection.hasHedging
+                            || engine.offersCoordination() && !connection.hello.has(Hello.COORDINATION))) {
+                connection.renegotiateAt = engine.loop.now + 10 * SECOND;
+                fetch(connection, null);
             }
         }
     }

@@ -5,9 +5,11 @@ import annulus.NotStartedException;
 import annulus.RefusedException;
 import java.lang.System.Logger.Level;
 import java.util.EnumMap;
+import java.util.HashSet;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicLongArray;
 
@@ -21,6 +23,8 @@ public final class Reports {
     private final System.Logger logger = System.getLogger("annulus");
     private final Semaphore logRoom = new Semaphore(QUEUED_MESSAGES_MAX);
     private final Workers logWriter;
+    /** Both engines of a client notice that a node is down, but only the first logs it. */
+    private final Set<Integer> loggedAsDown = new HashSet<>();
 
     public enum Counter {
         ANSWERED, REFUSED, NOT_STARTED, MAY_BE_APPLIED, ANSWERED_MICROS, RESENDS, RATE_LIMITED, CONNECTIONS_OPENED,
@@ -43,10 +47,11 @@ public final class Reports {
         counters.setRelease(counter.ordinal(), counters.getPlain(counter.ordinal()) + count);
     }
 
-    void setGauges(List<Connection> connections, List<Node> nodes) {
-        counters.set(Counter.CONNECTIONS.ordinal(),
-                connections.stream().filter(connection -> connection.state != Connection.State.OPENING).count());
-        counters.set(Counter.NODES_DOWN.ordinal(), nodes.stream().filter(Node::isDown).count());
+    void setGauges(List<Engine> engines) {
+        counters.set(Counter.CONNECTIONS.ordinal(), engines.stream().flatMap(it -> it.cluster.connections.stream())
+                .filter(connection -> connection.state != Connection.State.OPENING).count());
+        counters.set(Counter.NODES_DOWN.ordinal(), engines.stream().flatMap(it -> it.topology.nodes.stream())
+                .filter(Node::isDown).map(node -> node.id).distinct().count());
     }
 
     void onEnd(Call<?> call, long now) {
@@ -69,13 +74,15 @@ public final class Reports {
 
     void onConnected(Node node) {
         add(Counter.CONNECTIONS_OPENED, 1);
-        if (node.hasFailed) {
+        if (loggedAsDown.remove(node.id)) {
             log(Level.INFO, "node " + node.id + " is up");
         }
     }
 
     void onDown(Node node, String reason) {
-        log(Level.WARNING, "node " + node.id + " is down: " + reason);
+        if (loggedAsDown.add(node.id)) {
+            log(Level.WARNING, "node " + node.id + " is down: " + reason);
+        }
     }
 
     /** A logger can block, so it has its own thread. If it falls far behind, messages are dropped. */

@@ -188,7 +188,9 @@ final class Retries {
             onAnswer(call.latest, call.latest.acknowledgement);
         } else if (failure.isRefusal()) {
             onRefusal(attempt, failure);
-        } else if (failure.isOutcomeUnknown() && !call.isRepeatable()) {
+        } else if (failure.isOutcomeUnknown() && !call.isRepeatable()
+                || call.isWatch() && failure.status() == Status.BUSY) {
+            // A shard without room for a WATCH can still serve the GET with which the caller continues (rule 54).
             dispatcher.fail(call);
         } else if (isPastCap(attempt, failure) && call.pastCaps < Hedges.DOUBLINGS_MAX) {
             if (call.pastCaps++ > 0) {
@@ -325,12 +327,19 @@ final class Retries {
         long pause = required + (long) (jitter * Math.min(500 * MS, 5 * MS << Math.min(call.retries, 7)));
         if (call.opcode == Wire.CHANGES || call.isPartOfWatch) {
             // A feed or watch repeats its request for a long time, and should keep visiting all nodes (rule 43).
-            pause = call.isPartOfWatch ? call.watchPause() : Math.max(required, 100 * MS);
+            pause = call.isPartOfWatch ? call.watchPause() : feedPause(call, required);
             call.tried = engine.router.hasUntriedNode(call) ? call.tried : null;
         }
         call.retries++;
         call.beforeRetry(call.failure.status());
         loop.schedule(loop.now + Math.min(pause, slack(call)), () -> dispatcher.route(call));
+    }
+
+    /** A lane whose node has gone moves at once. */
+    private long feedPause(Call<?> call, long required) {
+        boolean hasLostNode = call.failure.isOutcomeUnknown() || call.failure.status() == Status.SHUTTING_DOWN;
+        return call.retries == 0 && hasLostNode && engine.router.hasUntriedNode(call) ? 0
+                : Math.max(required, call.feedPause());
     }
 
     /** Returns how long a retry can wait and still have a tenth of the timeout. */

@@ -1,5 +1,6 @@
 package annulus.internal;
 
+import annulus.Status;
 import java.util.ArrayList;
 import java.util.List;
 
@@ -31,13 +32,18 @@ final class Router {
         if (connection == null || connection.state != Connection.State.READY) {
             connection = select(call);
         }
-        Failure denial = connection == null || connection.node.isDown() ? topology.denial() : null;
+        Failure denial = connection == null || connection.node.isDown() ? refusal(call) : null;
         if (denial != null) {
             call.failure = denial;
             engine.dispatcher.fail(call);
         } else {
             enqueue(call, connection);
         }
+    }
+
+    private Failure refusal(Call<?> call) {
+        Failure denial = topology.denial();
+        return denial == null && call.endsAtOtherCluster ? topology.refusal(Status.WRONG_CLUSTER) : denial;
     }
 
     /** Queues the call's next attempt, in place of any queued one. With null, the attempt waits for a connection. */
@@ -248,7 +254,8 @@ final class Router {
             return false;
         }
         Connection connection = connectionTo(node, replicaShard);
-        return connection != null && connection.hasHedging;
+        return connection != null && connection.hasHedging
+                && (call.idempotencyKey == null || connection.hello.has(call.idempotencyFeatures));
     }
 
     /** Slowness moves neither a condition that only one node checks, nor a feed, which would lose its position. */

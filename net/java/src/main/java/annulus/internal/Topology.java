@@ -42,6 +42,18 @@ final class Topology {
         return node;
     }
 
+    /** Takes over what another engine has learned, without its connections. */
+    void copy(Topology other) {
+        cluster = other.cluster;
+        hashSeed = other.hashSeed;
+        map = other.map;
+        version = other.version;
+        hint = other.hint;
+        dataCentre = other.dataCentre;
+        firstNode = other.firstNode;
+        other.nodes.forEach(node -> findOrAdd(node.id, node.address).copy(node));
+    }
+
     /** Adopts the lists of a reply unless they are outdated. */
     void adopt(Hello hello) {
         int order = map == null ? 1 : Long.compareUnsigned(hello.mapVersion, version);
@@ -105,22 +117,23 @@ final class Topology {
      * secret at different times, so one rejection is not enough.
      */
     Failure denial() {
-        Failure denial = null;
+        return refusal(Status.DENIED);
+    }
+
+    /** Returns null unless all nodes are down, and one has refused a connection with this status. */
+    Failure refusal(Status status) {
+        Failure refusal = null;
         for (Node node : nodes) {
             if (!node.isDown()) {
                 return null;
             }
-            if (isDenial(node.connectFailure)) {
-                denial = node.connectFailure;
-            } else if (isDenial(node.givenFailure)) {
-                denial = node.givenFailure;
+            if (node.connectFailure != null && node.connectFailure.status() == status) {
+                refusal = node.connectFailure;
+            } else if (node.givenFailure != null && node.givenFailure.status() == status) {
+                refusal = node.givenFailure;
             }
         }
-        return denial;
-    }
-
-    private static boolean isDenial(Failure failure) {
-        return failure != null && failure.status() == Status.DENIED;
+        return refusal;
     }
 
     /** Returns whether calls may leave the client's data centre. */

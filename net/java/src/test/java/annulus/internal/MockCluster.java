@@ -3,6 +3,7 @@ package annulus.internal;
 import static annulus.internal.Loop.MS;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import annulus.Status;
 import java.io.EOFException;
 import java.io.IOException;
 import java.io.UncheckedIOException;
@@ -32,10 +33,14 @@ public final class MockCluster {
 
     private final Loop loop = engine.loop;
     private final List<Link> links = new ArrayList<>();
+    private boolean isAnotherCluster;
+    private long wallLead;
+    private long uptimeLead;
 
     /** All keys have the same replicas, in the order of the nodes. With two shards, only lww keys are on shard 0. */
     public static final class Settings {
         public boolean hasHedging = true;
+        public boolean hasCoordination;
         public int replicas = 3;
         public int localNodes = 3;
         public int shards = 1;
@@ -65,11 +70,15 @@ public final class MockCluster {
         public final boolean isMarked;
         public final List<Fields> entries = new ArrayList<>();
 
+        public final int opcode;
+        public final ByteBuffer bytes;
+
         private final Link link;
         private final int id;
-        private final int opcode;
 
-        private Received(Link link, Reader body) {
+        private Received(Link link, byte[] request) {
+            Reader body = new Reader(request);
+            bytes = Wire.buffer(request.length).put(request);
             this.link = link;
             node = link.node;
             isMarked = (link.in.flags & Wire.HEDGED) != 0;
@@ -86,7 +95,7 @@ public final class MockCluster {
                 int verb = body.u8();
                 int flags = body.u16();
                 int size = body.u16() + body.i32();
-                body.skip((flags & 32) != 0 ? 20 : 0);
+                body.skip(((flags & 32) != 0 ? 20 : 0) + ((flags & 64) != 0 ? 8 : 0));
                 boolean hasOnce = (flags & 256) != 0;
                 entries.add(new Fields(verb, flags, hasOnce ? body.i64() : 0, hasOnce ? body.i64() : 0));
                 body.skip(size);
@@ -120,6 +129,14 @@ public final class MockCluster {
             link.reply(id, opcode, status, opcode == Wire.BATCH ? written(batch) : body);
         }
 
+        public void reply(int status, byte[] body) {
+            link.reply(id, opcode, status, body);
+        }
+
+        public boolean sharesConnectionWith(Received other) {
+            return link == other.link;
+        }
+
         public void answerAbsent() {
             link.reply(id, opcode, Wire.NOT_FOUND, new byte[16]);
         }
@@ -136,6 +153,8 @@ public final class MockCluster {
             throw new UncheckedIOException(e);
         }
         engine.cluster.opener = (connection, attempt) -> links.add(new Link(connection));
+        engine.clock.wall = () -> Loop.time() + wallLead;
+        engine.clock.uptime = () -> Loop.time() + uptimeLead;
     }
 
     /** Connects if necessary. A namespace is named after its mode, or is {@code items}. */
@@ -150,6 +169,21 @@ public final class MockCluster {
 
     public long timestamp() {
         return 1_000_000_000 + loop.now / 1000 << 12;
+    }
+
+    /** Advances the wall clock and the uptime against the monotonic clock. */
+    public void jump(long wall, long uptime) {
+        wallLead += wall;
+        uptimeLead += uptime;
+    }
+
+    public void replaceByAnotherCluster() {
+        isAnotherCluster = true;
+        List.copyOf(links).forEach(link -> link.connection.close(Failure.local("replaced")));
+    }
+
+    public void removeUptime() {
+        engine.clock.uptime = () -> BootClock.UNKNOWN;
     }
 
     public int connectionCount() {
@@ -178,8 +212,9 @@ public final class MockCluster {
         int replicas = Math.min(settings.replicas, addresses.size());
         ByteBuffer body = Wire.buffer(1024).put(Vectors.body("hello-reply"), 0, 96).putShort(10, (short) 3)
                 .putInt(12, settings.shards).putInt(16, shard).putInt(20, node)
-                .putLong(24, Hello.ONCE | Hello.ITEMS | Hello.ADD | Hello.WATCH | Hello.GROWTH
-                        | (settings.hasHedging ? Hello.HEDGE | Hello.HEDGED : 0))
+                .putLong(24, Hello.ONCE | Hello.ITEMS | Hello.ADD | Hello.WATCH | Hello.GROWTH | Hello.CHANGES
+                        | (settings.hasHedging ? Hello.HEDGE | Hello.HEDGED : 0)
+                        | (settings.hasCoordination ? Hello.COORDINATION : 0))
                 .putLong(56, 1).putLong(64, wallUs).putInt(2).putShort((short) addresses.size()).putShort((short) 4);
         for (int run = 0; run < 2; run++) {
             body.putInt(run == 0 ? 1 : 7).putInt(replicas);
@@ -257,13 +292,15 @@ public final class MockCluster {
 
         void serve() {
             for (Reader body = isPaused[node] || isDead[node] ? null : in.next(); body != null; body = in.next()) {
-                if (in.opcode == Wire.HELLO) {
+                if (isAnotherCluster) {
+                    out.append(0, 0, Status.WRONG_CLUSTER.code(), Wire.CLOSE, 0, new byte[16]);
+                } else if (in.opcode == Wire.HELLO) {
                     reply(in.id, in.opcode, Wire.OK,
                             hello(node, Math.max(0, connection.shard), ADDRESSES, settings, timestamp() >> 12));
                 } else if (in.opcode == Wire.PING) {
                     reply(in.id, in.opcode, Wire.OK, Wire.EMPTY);
                 } else {
-                    received.add(new Received(this, body));
+                    received.add(new Received(this, body.bytes(body.remaining())));
                 }
             }
         }

@@ -1,9 +1,11 @@
 //! `annulus lock`: runs a program while it holds a lock.
 //!
 //! Invariant: the lock is released only after the program has ended. If the lock is lost, the program is killed before
-//! the key expires, provided that this process is running.
+//! the key expires. `watchdog.rs` stops or kills it if this process is stopped or killed.
 
 mod program;
+mod terminal;
+mod watchdog;
 
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
@@ -19,6 +21,9 @@ use crate::cli::{Cause, Exit, Failure, Outcome, data};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The longest time for which the program runs while this process is stopped.
+const PATIENCE_MAX: Duration = Duration::from_secs(1);
+
 /// The default timeout of requests follows `--wait` down to this.
 const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
@@ -31,12 +36,13 @@ pub(super) fn run(arguments: LockArguments) -> Outcome {
     let timeout = options.wait.map_or(TIMEOUT_LONG, |wait| wait.clamp(TIMEOUT_MIN, TIMEOUT_LONG));
     let namespace = connect_to_namespace(&arguments.server, &arguments.namespace, timeout)?;
     let lock = namespace.lock(key, &options).map_err(failure_to_acquire)?;
-    let signals = Signals::catch()?;
+    let signals = Signals::catch_with_hangup()?;
     let name = arguments.program[0].display();
     let mut command = Command::new(&arguments.program[0]);
     command.args(&arguments.program[1..]).env("ANNULUS_LOCK_TOKEN", lock.token().to_string());
     // The key outlives the loss by at least a tenth of the TTL.
-    let ended = Program::start(command).map(|it| supervise(it, &lock, &signals, options.ttl / 20));
+    let started = Program::start(command, (options.ttl / 10).min(PATIENCE_MAX));
+    let ended = started.map(|it| supervise(it, &lock, &signals, options.ttl / 20));
     let is_lost = !lock.is_held();
     if let Err(error) = lock.release() {
         print_error(&format!("warning: cannot release the lock, which will expire: {error}"));
@@ -77,13 +83,21 @@ fn supervise(
         let status = program.status();
         if signals.has_arrived() && !std::mem::replace(&mut is_stopping, true) {
             program.signal(libc::SIGTERM);
+            // It may be waiting for the terminal.
+            program.signal(libc::SIGCONT);
         }
         if let Some(status) = status.filter(|_| !(is_stopping && program.has_processes())) {
             return status;
         }
+        if lock.is_held() {
+            program.let_run();
+        }
     }
     program.signal(libc::SIGTERM);
-    std::thread::sleep(grace.min(Duration::from_secs(5)));
+    for _ in 0..grace.min(Duration::from_secs(5)).as_millis() / POLL_INTERVAL.as_millis() {
+        program.allow_grace();
+        std::thread::sleep(POLL_INTERVAL);
+    }
     loop {
         program.signal(libc::SIGKILL);
         std::thread::sleep(POLL_INTERVAL);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use annulus_backup::session::Session;
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::{flag, low_level};
 
 use crate::cli::Failure;
@@ -34,8 +34,23 @@ pub(super) struct Signals {
 
 impl Signals {
     pub(super) fn catch() -> Result<Signals, Failure> {
+        Signals::catch_all(&[SIGINT, SIGTERM])
+    }
+
+    /// Also catches SIGHUP, unless it is ignored, as under `nohup`.
+    pub(super) fn catch_with_hangup() -> Result<Signals, Failure> {
+        // SAFETY: all zeros are a valid `sigaction`, and its pointer is valid during the call.
+        let is_ignored = unsafe {
+            let mut action: libc::sigaction = std::mem::zeroed();
+            libc::sigaction(SIGHUP, std::ptr::null(), &raw mut action);
+            action.sa_sigaction == libc::SIG_IGN
+        };
+        Signals::catch_all(if is_ignored { &[SIGINT, SIGTERM] } else { &[SIGINT, SIGTERM, SIGHUP] })
+    }
+
+    fn catch_all(signals: &[i32]) -> Result<Signals, Failure> {
         let (is_stopped, received) = (Arc::<AtomicBool>::default(), Arc::<AtomicUsize>::default());
-        for signal in [SIGINT, SIGTERM] {
+        for &signal in signals {
             let (number, is_second) = (signal.unsigned_abs() as usize, Arc::clone(&is_stopped));
             match is_process_one() {
                 true => flag::register_conditional_shutdown(signal, 128 + signal, is_second),

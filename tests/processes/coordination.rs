@@ -2,7 +2,10 @@
 
 #![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 
-use std::io::{BufRead as _, BufReader};
+use std::fs::File;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::fd::{AsRawFd as _, FromRawFd as _};
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Child, Stdio};
 
 use serde_json::Value;
@@ -92,4 +95,78 @@ fn lock_outlasts_the_children_of_a_stopped_program() {
     assert_eq!(code(lock("--wait=1s", "true").0), Some(4));
     holder.kill().unwrap();
     assert_eq!((lines.next(), code(holder)), (None, None));
+}
+
+/// Starts `annulus lock` with a script in the foreground of a new terminal. Returns the keyboard too.
+fn lock_in_terminal(
+    server: &Server,
+    script: &str,
+    reads_terminal: bool,
+) -> (Child, File, impl Iterator<Item = String> + use<>) {
+    let (mut keyboard, mut screen) = (0, 0);
+    // SAFETY: the pointers are valid or null, and the two new descriptors have no other owner.
+    let (keyboard, screen) = unsafe {
+        let (name, modes, size) = (std::ptr::null_mut(), std::ptr::null(), std::ptr::null());
+        assert_eq!(libc::openpty(&raw mut keyboard, &raw mut screen, name, modes, size), 0);
+        (File::from_raw_fd(keyboard), File::from_raw_fd(screen))
+    };
+    let (mut command, terminal) = (plain_command(binary()), screen.as_raw_fd());
+    command.args(["lock", "k", "--ns=exact", "--ttl=4s", "--addr", &server.client.to_string()]);
+    command.args(["--", "sh", "-c", script]).stdout(Stdio::piped());
+    command.stdin(if reads_terminal { screen.try_clone().unwrap().into() } else { Stdio::null() });
+    // SAFETY: between fork and exec only system calls with integer arguments are made.
+    unsafe {
+        command.pre_exec(move || {
+            libc::signal(libc::SIGINT, libc::SIG_DFL);
+            libc::signal(libc::SIGHUP, libc::SIG_DFL);
+            libc::setsid();
+            libc::ioctl(terminal, libc::TIOCSCTTY, 0);
+            Ok(())
+        })
+    };
+    let mut child = command.spawn().unwrap();
+    let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+    (child, keyboard, lines)
+}
+
+#[test]
+fn lock_lends_the_terminal_to_its_program_and_still_receives_ctrl_c() {
+    let dir = scratch();
+    let server = start(&dir);
+    let script = "read answer </dev/tty; echo $answer; sleep 60; echo survived";
+    let (mut holder, mut keyboard, mut lines) = lock_in_terminal(&server, script, false);
+    keyboard.write_all(b"yes\n").unwrap();
+    assert_eq!(lines.next().unwrap(), "yes");
+    keyboard.write_all(b"\x03").unwrap();
+    assert_eq!((lines.next(), holder.wait().unwrap().signal()), (None, Some(libc::SIGINT)));
+    let _ = server.cli(&["get", "k", "--ns", "exact"]).expect_code(1);
+}
+
+#[test]
+fn program_in_a_terminal_ends_with_its_lock_command() {
+    let dir = scratch();
+    let server = start(&dir);
+    for signal in [libc::SIGHUP, libc::SIGKILL] {
+        let script = "(trap '' HUP; echo ready; sleep 60; echo survived) & wait";
+        let (mut holder, _keyboard, mut lines) = lock_in_terminal(&server, script, true);
+        assert_eq!(lines.next().unwrap(), "ready");
+        send_signal(holder.id().try_into().unwrap(), signal);
+        assert_eq!((lines.next(), holder.wait().unwrap().signal()), (None, Some(signal)));
+    }
+}
+
+#[test]
+fn program_does_not_run_while_its_paused_lock_command_loses_the_lock() {
+    let dir = scratch();
+    let server = start(&dir);
+    let marker = dir.path().join("second");
+    let script =
+        format!("echo ready; until [ -e {} ]; do sleep 0.02; done; echo overlap", marker.display());
+    let (first, mut lines) = spawn(&server, &["lock", "k", "--ttl=4s", "--", "sh", "-c", &script]);
+    assert_eq!(lines.next().unwrap(), "ready");
+    send_signal(first.id().try_into().unwrap(), libc::SIGSTOP);
+    let script = format!("touch {}; sleep 0.3", marker.display());
+    assert_eq!(code(spawn(&server, &["lock", "k", "--", "sh", "-c", &script]).0), Some(0));
+    send_signal(first.id().try_into().unwrap(), libc::SIGCONT);
+    assert_eq!((lines.next(), code(first)), (None, Some(5)));
 }

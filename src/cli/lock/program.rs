@@ -2,47 +2,105 @@
 //!
 //! Invariant: this process adopts their orphans, so they remain its descendants until they end.
 
-use std::io::{self, IsTerminal as _, PipeWriter, Read as _};
+use std::io::{self, IsTerminal as _};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Command, ExitStatus};
+use std::time::Duration;
 
 use libc::pid_t;
+
+use super::terminal::Terminal;
+use super::watchdog::Watchdog;
+
+/// A process can stop itself just after its group was continued, so that is repeated this often.
+const CONTINUATIONS: u32 = 5;
 
 pub(super) struct Program {
     pid: pid_t,
     status: Option<ExitStatus>,
+    terminal: Option<Terminal>,
     watchdog: Option<Watchdog>,
+    /// The signal that has stopped the watchdog, and so the whole group.
+    stopped_by: Option<i32>,
+    /// It has the terminal whenever this process would.
+    wants_terminal: bool,
+    continuations: u32,
 }
 
 impl Program {
-    pub(super) fn start(mut command: Command) -> io::Result<Program> {
+    /// The program is stopped after `patience` without a call of [`Program::let_run`].
+    pub(super) fn start(mut command: Command, patience: Duration) -> io::Result<Program> {
         // SAFETY: the call takes only integers.
         check(unsafe { libc::prctl(libc::PR_SET_CHILD_SUBREAPER, 1) })?;
-        // A group of its own could not read from the terminal.
-        let watchdog = (!io::stdin().is_terminal()).then(Watchdog::start).transpose()?;
-        if let Some(watchdog) = &watchdog {
-            command.process_group(watchdog.pid);
-        }
+        let watchdog = Watchdog::start(patience)?;
+        command.process_group(watchdog.pid);
         // SAFETY: one system call with integer arguments, which neither allocates nor takes a lock.
         let end_with_parent =
             || check(unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) }).map(drop);
         // SAFETY: between fork and exec only that system call is made.
         unsafe { command.pre_exec(end_with_parent) };
-        Ok(Program { pid: command.spawn()?.id().cast_signed(), status: None, watchdog })
+        let mut program = Program {
+            pid: command.spawn()?.id().cast_signed(),
+            status: None,
+            terminal: Terminal::open(),
+            watchdog: Some(watchdog),
+            stopped_by: None,
+            // In a pipeline, another command may need the terminal.
+            wants_terminal: io::stdin().is_terminal() && io::stdout().is_terminal(),
+            continuations: 0,
+        };
+        program.let_run();
+        Ok(program)
     }
 
     /// Reaps the processes that have ended, and returns the status of the first one if it is among them.
     pub(super) fn status(&mut self) -> Option<ExitStatus> {
-        let mut status = 0;
+        let (mut raw, options) = (0, libc::WNOHANG | libc::WUNTRACED);
         // SAFETY: the pointer is valid during the call.
-        while let pid @ 1.. = unsafe { libc::waitpid(-1, &raw mut status, libc::WNOHANG) } {
+        while let pid @ 1.. = unsafe { libc::waitpid(-1, &raw mut raw, options) } {
+            let status = ExitStatus::from_raw(raw);
+            if let Some(signal) = status.stopped_signal() {
+                let is_group = self.watchdog.as_ref().is_some_and(|it| it.pid == pid);
+                self.stopped_by = is_group.then_some(signal).or(self.stopped_by);
+                continue;
+            }
             if pid == self.pid {
-                self.status.get_or_insert(ExitStatus::from_raw(status));
+                self.status.get_or_insert(status);
             }
             // Its ID may be reused, so it must not be killed.
             std::mem::forget(self.watchdog.take_if(|it| it.pid == pid));
         }
         self.status
+    }
+
+    /// The lock was held just now. Does for a stopped program what a shell does for its job.
+    pub(super) fn let_run(&mut self) {
+        let Some(watchdog) = &mut self.watchdog else { return };
+        let group = watchdog.pid;
+        watchdog.report();
+        if self.stopped_by == Some(libc::SIGTSTP) {
+            // Ctrl-Z. The lock is not renewed until this process continues, and the caller then checks it again.
+            kill(-group, libc::SIGSTOP);
+            self.terminal.iter_mut().for_each(Terminal::take_back);
+            self.stopped_by = Some(libc::SIGSTOP);
+            return kill(0, libc::SIGTSTP);
+        }
+        let needs_terminal = matches!(self.stopped_by, Some(libc::SIGTTIN | libc::SIGTTOU));
+        self.wants_terminal |= needs_terminal;
+        let has_terminal =
+            self.wants_terminal && self.terminal.as_mut().is_some_and(|it| it.lend(group));
+        if self.stopped_by.take_if(|_| has_terminal || !needs_terminal).is_some() {
+            self.continuations = CONTINUATIONS;
+        }
+        if self.continuations > 0 {
+            self.continuations -= 1;
+            kill(-group, libc::SIGCONT);
+        }
+    }
+
+    /// The lock is lost. A program that runs may still clean up, and a stopped one stays stopped.
+    pub(super) fn allow_grace(&mut self) {
+        self.watchdog.iter_mut().for_each(Watchdog::report);
     }
 
     pub(super) fn has_processes(&self) -> bool {
@@ -83,42 +141,11 @@ impl Program {
     }
 }
 
-/// The leader of the program's process group. It kills the group if this process is killed, which closes the pipe.
-struct Watchdog {
-    pid: pid_t,
-    _pipe: PipeWriter,
-}
-
-impl Watchdog {
-    fn start() -> io::Result<Watchdog> {
-        let (mut reader, writer) = io::pipe()?;
-        // SAFETY: the child makes only async-signal-safe system calls, and never returns.
-        let pid = check(unsafe { libc::fork() })?;
-        if pid == 0 {
-            drop(writer);
-            let _ = reader.read_exact(&mut [0]);
-            kill(-std::process::id().cast_signed(), libc::SIGKILL);
-            signal_hook::low_level::exit(0);
-        }
-        // SAFETY: the call takes only integers.
-        check(unsafe { libc::setpgid(pid, pid) })?;
-        Ok(Watchdog { pid, _pipe: writer })
-    }
-}
-
-impl Drop for Watchdog {
-    fn drop(&mut self) {
-        kill(self.pid, libc::SIGKILL);
-        // SAFETY: the pointer may be null.
-        unsafe { libc::waitpid(self.pid, std::ptr::null_mut(), 0) };
-    }
-}
-
-fn kill(pid: pid_t, signal: i32) {
+pub(super) fn kill(pid: pid_t, signal: i32) {
     // SAFETY: the call takes only integers.
     unsafe { libc::kill(pid, signal) };
 }
 
-fn check(result: i32) -> io::Result<i32> {
+pub(super) fn check(result: i32) -> io::Result<i32> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }

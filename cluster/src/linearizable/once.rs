@@ -3,7 +3,7 @@
 //! The ids are a part of the key's value ([`super::value`]): as durable and as consistent as it is,
 //! whichever node proposes next and wherever the record is moved. A client has one write in flight for
 //! each client number that it uses, and a greater `number` for each next one (the slots of NFS 4.1, RFC
-//! 5661, 2.10.6); so a key remembers only the last write of each client.
+//! 5661, 2.10.6); so a key remembers only the last write of each client. For an increment, it also remembers the sum.
 //!
 //! Invariant: a write that may have been made and forgotten is never taken for new, whatever clocks
 //! show. A write is made only under a timestamp near the time in its id, and an entry is dropped when
@@ -18,6 +18,13 @@ use super::Version;
 
 /// Number of clients whose last write a key remembers.
 pub const CLIENTS_MAX: usize = 16;
+/// Most increments that a key remembers. Beyond [`CLIENTS_MAX`], it keeps only those of the last [`RECENT_SUM_US`].
+pub(super) const SUMS_MAX: usize = 255;
+/// Most increments with an id in one proposal. None of them displaces another one.
+#[doc(hidden)]
+pub const PROPOSED_SUMS_MAX: usize = SUMS_MAX / 2;
+/// Long enough for the hedges of a busy counter, and short enough that a quiet one stays small.
+const RECENT_SUM_US: u64 = 1_000_000;
 /// How far the timestamp of a write may be from the time in its id, in microseconds: retries are
 /// answered for as long.
 pub const COPIES_US: u64 = 30_000_000;
@@ -35,11 +42,21 @@ pub enum Earlier {
     Forgotten,
 }
 
+/// An increment that was made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Sum {
+    pub(super) id: OnceId,
+    pub(super) version: Version,
+    pub(super) value: i64,
+}
+
 /// The idempotency keys of a key's recent writes. An empty one means that no write was made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
     /// The last write of each client, in the order in which they were made.
     pub(super) made: Vec<(OnceId, Version)>,
+    /// The same for the clients whose last write was an increment.
+    pub(super) sums: Vec<Sum>,
     /// The greatest `number` of those dropped for lack of space.
     pub(super) forgotten: u64,
     /// The greatest `number` of a stored refusal. No write at or below it that expects an absent key is made any more.
@@ -50,12 +67,20 @@ impl Memory {
     /// Whether a write was made before.
     #[must_use]
     pub fn earlier(&self, once: OnceId) -> Earlier {
-        match self.made.iter().find(|(id, _)| id.client == once.client) {
-            Some((id, version)) if id.number == once.number => Earlier::Made(*version),
+        let sums = self.sums.iter().map(|sum| (sum.id, sum.version));
+        match self.made.iter().copied().chain(sums).find(|(id, _)| id.client == once.client) {
+            Some((id, version)) if id.number == once.number => Earlier::Made(version),
             Some((id, _)) if id.number < once.number => Earlier::Never,
             None if once.number > self.forgotten => Earlier::Never,
             _ => Earlier::Forgotten,
         }
+    }
+
+    /// The result of the increment that was made as this version.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sum_of(&self, version: Version) -> Option<i64> {
+        self.sums.iter().find(|sum| sum.version == version).map(|sum| sum.value)
     }
 
     /// The memory after a write was made, with an id or without.
@@ -69,17 +94,9 @@ impl Memory {
     /// Changes it to the memory [after](Memory::after) a write.
     #[doc(hidden)]
     pub fn add(&mut self, once: Option<OnceId>, version: Version) {
-        let is_needed = |number: u64| number >= version.0.wall().0.saturating_sub(COPIES_US);
-        let is_other = |id: &OnceId| once.is_none_or(|once| once.client != id.client);
-        let Memory { made, forgotten, fence } = self;
-        made.retain(|(id, _)| is_needed(id.number) && is_other(id));
+        self.forget_before(once, version);
+        let Memory { made, forgotten, .. } = self;
         made.extend(once.map(|once| (once, version)));
-        if !is_needed(*forgotten) {
-            *forgotten = 0;
-        }
-        if !is_needed(*fence) {
-            *fence = 0;
-        }
         if made.len() > CLIENTS_MAX
             && let Some(oldest) = (0..made.len()).min_by_key(|at| made[*at].0.number)
         {
@@ -87,14 +104,50 @@ impl Memory {
         }
     }
 
+    /// Changes it to the memory after an increment with this result.
+    #[doc(hidden)]
+    pub fn add_sum(&mut self, id: OnceId, version: Version, value: i64) {
+        self.forget_before(Some(id), version);
+        self.sums.push(Sum { id, version, value });
+        self.trim_sums(version);
+    }
+
+    /// Drops what is not needed from this write on.
+    #[inline]
+    fn forget_before(&mut self, once: Option<OnceId>, version: Version) {
+        let is_needed = |number: u64| number >= version.0.wall().0.saturating_sub(COPIES_US);
+        let is_kept =
+            |id: &OnceId| is_needed(id.number) && once.is_none_or(|once| once.client != id.client);
+        self.made.retain(|(id, _)| is_kept(id));
+        if !self.sums.is_empty() {
+            self.sums.retain(|sum| is_kept(&sum.id));
+            self.trim_sums(version);
+        }
+        if !is_needed(self.forgotten) {
+            self.forgotten = 0;
+        }
+        if !is_needed(self.fence) {
+            self.fence = 0;
+        }
+    }
+
+    fn trim_sums(&mut self, (now, _): Version) {
+        let count = self.sums.len();
+        let is_old = |sum: &Sum| sum.version.0.wall().0 + RECENT_SUM_US < now.wall().0;
+        let old = self.sums.partition_point(is_old).min(count.saturating_sub(CLIENTS_MAX));
+        let dropped = self.sums.drain(..old.max(count.saturating_sub(SUMS_MAX)));
+        self.forgotten = dropped.map(|sum| sum.id.number).fold(self.forgotten, u64::max);
+    }
+
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        self.made.is_empty() && self.forgotten | self.fence == 0
+        self.made.is_empty() && self.sums.is_empty() && self.forgotten | self.fence == 0
     }
 
     #[inline]
     pub(super) fn clear(&mut self) {
         self.made.clear();
+        self.sums.clear();
         (self.forgotten, self.fence) = (0, 0);
     }
 
@@ -103,6 +156,10 @@ impl Memory {
     #[inline]
     pub fn copy_from(&mut self, other: &Memory) {
         self.made.clone_from(&other.made);
+        self.sums.clear();
+        if !other.sums.is_empty() {
+            self.sums.extend_from_slice(&other.sums);
+        }
         (self.forgotten, self.fence) = (other.forgotten, other.fence);
     }
 }
@@ -139,6 +196,28 @@ mod tests {
         let later = memory.after(Some(once(1, 6)), version(40));
         assert_eq!(later.earlier(once(1, 5)), Earlier::Forgotten);
         assert_eq!(later.earlier(once(2, 5)), Earlier::Made(version(20)));
+    }
+
+    #[test]
+    fn busy_counter_remembers_more_clients_for_a_second_and_never_repeats_a_dropped_one() {
+        let (mut memory, clients) = (Memory::default(), 1..=300);
+        for client in clients.clone() {
+            memory.add_sum(once(client, client), version(client), -client.cast_signed());
+        }
+        let check = |memory: &Memory, kept: usize| {
+            for client in clients.clone() {
+                let is_kept = client > 300 - kept as u64;
+                let earlier =
+                    if is_kept { Earlier::Made(version(client)) } else { Earlier::Forgotten };
+                assert_eq!(memory.earlier(once(client, client)), earlier);
+                assert_eq!(memory.sum_of(version(client)), is_kept.then(|| -client.cast_signed()));
+            }
+        };
+        check(&memory, SUMS_MAX);
+        memory.add(None, version(2 * RECENT_SUM_US));
+        check(&memory, CLIENTS_MAX);
+        memory.add(Some(once(300, 301)), version(3 * RECENT_SUM_US));
+        assert_eq!(memory.earlier(once(300, 300)), Earlier::Forgotten);
     }
 
     #[test]

@@ -10,6 +10,8 @@
 //! | 8 | forgotten | 8 | the greatest number of those dropped for lack of space |
 //! | 36 each | others | 8 | id and version |
 //! | 8 | fence | 16 | the greatest number of a stored refusal; from format version 5 |
+//! | 1 | sum count | 32 | of the increments that the key remembers; from format version 6 |
+//! | 44 each | sums | 32 | id, version and result |
 //!
 //! Invariant: putting a record again under a greater ballot changes neither its value nor its
 //! version nor what it remembers, so a condition on the version holds until the next write. A
@@ -31,7 +33,7 @@ use annulus_engine::model::{Dot, Kind, OriginId, Record, RecordRef, Timestamp, V
 use annulus_net::wire::codec::{Malformed, Reader, Write};
 use annulus_net::wire::fields::OnceId;
 
-use super::once::{CLIENTS_MAX, KEPT_MS, Memory};
+use super::once::{CLIENTS_MAX, KEPT_MS, Memory, SUMS_MAX, Sum};
 use super::{Head, Version};
 
 const AGAIN: u8 = 1;
@@ -39,12 +41,19 @@ const GONE: u8 = 2;
 const ONCE: u8 = 4;
 const OTHERS: u8 = 8;
 const FENCE: u8 = 16;
+const SUMS: u8 = 32;
 const VERSION_SIZE: usize = 20;
 const ENTRY_SIZE: usize = 16 + VERSION_SIZE;
+const SUM_SIZE: usize = ENTRY_SIZE + 8;
 /// Origin of a single node, which is the first node of the cluster that it becomes.
 pub const SINGLE_NODE: OriginId = OriginId(1);
-/// Maximum size of the header. A full memory has no separate id, which leaves room for the fence.
+/// Maximum size of a header without sums. A full memory has no separate id, which leaves room for the fence.
 pub const HEAD_SIZE_MAX: usize = 1 + VERSION_SIZE + 8 + 16 + 9 + CLIENTS_MAX * ENTRY_SIZE;
+
+/// Maximum size of the header that begins with this byte.
+fn head_size_max(form: u8) -> usize {
+    HEAD_SIZE_MAX + if form & SUMS == 0 { 0 } else { 1 + SUMS_MAX * SUM_SIZE }
+}
 
 /// The header of a value that was proposed once and remembers no write.
 pub const PLAIN_HEADER: [u8; 1] = [0];
@@ -61,7 +70,7 @@ pub fn plain<'a>(record: &RecordRef<'a>) -> Option<&'a [u8]> {
 #[inline]
 #[must_use]
 pub fn effect(record: &RecordRef<'_>, wall: WallMicros) -> Kind {
-    let is_delete = record.value.len() <= HEAD_SIZE_MAX && !Head::of(record).is_live(wall);
+    let is_delete = record.value.len() <= head_size_max(SUMS) && !Head::of(record).is_live(wall);
     if is_delete { Kind::Delete } else { record.kind }
 }
 
@@ -147,6 +156,15 @@ fn encode(
     if memory.fence > 0 {
         bytes[0] |= FENCE;
         bytes.put_u64(memory.fence);
+    }
+    if !memory.sums.is_empty() {
+        bytes[0] |= SUMS;
+        bytes.put_u8(u8::try_from(memory.sums.len()).expect("at most SUMS_MAX"));
+        for sum in &memory.sums {
+            put_id(sum.id, bytes);
+            put_version(sum.version, bytes);
+            bytes.put_u64(sum.value.cast_unsigned());
+        }
     }
     bytes.extend_from_slice(value.unwrap_or_default());
     (Kind::Put, if gone.is_some() { kept_until } else { expiry_ms })
@@ -260,13 +278,17 @@ pub fn memory_of(record: &RecordRef<'_>) -> Memory {
 pub(super) fn parse(record: &RecordRef<'_>, memory: &mut Memory) -> (Head, bool) {
     with_start(record, |start| {
         let head = start.head(record);
-        memory.made.clear();
+        memory.clear();
         (memory.forgotten, memory.fence) = (start.forgotten, start.fence);
         if start.form & (ONCE | OTHERS) != 0 {
             let mut others = Reader::new(start.others);
             let entry = || Some((id(&mut others).ok()?, read_version(&mut others).ok()?));
             memory.made.extend(std::iter::from_fn(entry));
             memory.made.extend(start.id.map(|id| (id, head.version)));
+        }
+        if start.form & SUMS != 0 {
+            let mut sums = Reader::new(start.sums);
+            memory.sums.extend(std::iter::from_fn(|| read_sum(&mut sums).ok()));
         }
         (head, start.is_valid(record.kind))
     })
@@ -314,13 +336,14 @@ struct Start<'a> {
     forgotten: u64,
     others: &'a [u8],
     fence: u64,
+    sums: &'a [u8],
 }
 
 impl<'a> Start<'a> {
     fn read(bytes: &'a [u8]) -> Result<Start<'a>, Malformed> {
         let mut reader = Reader::new(bytes);
         let form = reader.u8()?;
-        if form > AGAIN | GONE | ONCE | OTHERS | FENCE {
+        if form > AGAIN | GONE | ONCE | OTHERS | FENCE | SUMS {
             return Err(Malformed("unknown format of a register value"));
         }
         let mut start = Start { form, ..Start::default() };
@@ -343,6 +366,10 @@ impl<'a> Start<'a> {
         }
         if form & FENCE != 0 {
             start.fence = reader.u64()?;
+        }
+        if form & SUMS != 0 {
+            let count = usize::from(reader.u8()?);
+            start.sums = reader.bytes(count * SUM_SIZE)?;
         }
         start.size = bytes.len() - reader.remaining();
         Ok(start)
@@ -390,8 +417,9 @@ fn with_parsed_start<T>(record: &RecordRef<'_>, read: impl FnOnce(&Start<'_>) ->
     let bytes = match record.value {
         Value::Whole(bytes) => Cow::Borrowed(bytes),
         Value::Pieces(_) => {
-            let bytes = record.value.parts().flatten().take(HEAD_SIZE_MAX);
-            Cow::Owned(bytes.copied().collect())
+            let mut bytes = record.value.parts().flatten().copied().peekable();
+            let size_max = head_size_max(bytes.peek().copied().unwrap_or(0));
+            Cow::Owned(bytes.take(size_max).collect())
         }
     };
     let start = Start::read(&bytes).unwrap_or_default();
@@ -421,6 +449,10 @@ fn read_version(reader: &mut Reader<'_>) -> Result<Version, Malformed> {
     Ok((timestamp, Dot { origin, sequence: reader.u64()? }))
 }
 
+fn read_sum(reader: &mut Reader<'_>) -> Result<Sum, Malformed> {
+    Ok(Sum { id: id(reader)?, version: read_version(reader)?, value: reader.u64()?.cast_signed() })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -447,7 +479,7 @@ mod tests {
         }
     }
 
-    /// Without writes, with the last one, with others, with both, and with some dropped for lack of space.
+    /// Without writes, with the last one, with others, with both, with some dropped for lack of space, and with sums.
     fn memories() -> Vec<Memory> {
         let id = |client| OnceId { client, number: client };
         let own = Memory::default().after(Some(id(1)), version(5));
@@ -456,7 +488,9 @@ mod tests {
         let many = (2..40).fold(own.clone(), |memory, client| {
             memory.after(Some(id(client)), version(client - 1))
         });
-        vec![Memory::default(), own, other, both, many]
+        let mut counter = both.clone();
+        (50..70).for_each(|client| counter.add_sum(id(client), version(4), -7));
+        vec![Memory::default(), own, other, both, many, counter]
     }
 
     #[test]
@@ -498,7 +532,7 @@ mod tests {
 
     #[test]
     fn deleted_or_expiring_value_keeps_its_idempotency_keys() {
-        let [nothing, own, ..] = &memories()[..] else { unreachable!("five") };
+        let [nothing, own, ..] = &memories()[..] else { unreachable!("six") };
         let kept_until = version(5).0.wall().as_millis() + KEPT_MS;
         for (memory, value, expiry_ms, kept) in [
             (nothing, None, 0, (Kind::Delete, 0)),
@@ -544,7 +578,7 @@ mod tests {
 
     #[test]
     fn header_takes_17_bytes_with_an_id_and_1_without() {
-        let [nothing, own, ..] = &memories()[..] else { unreachable!("five") };
+        let [nothing, own, ..] = &memories()[..] else { unreachable!("six") };
         assert_eq!(stored(Some(b"v"), 0, version(5), nothing).2, b"\0v");
         assert_eq!(stored(Some(b"v"), 0, version(5), own).2.len(), 17 + 1);
     }
@@ -589,7 +623,15 @@ mod tests {
     fn value_without_a_header_is_not_a_register() {
         let mut crowded = [17; 1_000];
         crowded[0] = OTHERS;
-        for value in [&b""[..], &[1; VERSION_SIZE], &[ONCE; 16], &[FENCE; 8], &[32; 40], &crowded] {
+        for value in [
+            &b""[..],
+            &[1; VERSION_SIZE],
+            &[ONCE; 16],
+            &[FENCE; 8],
+            &[SUMS; 40],
+            &[64; 40],
+            &crowded,
+        ] {
             assert!(!is_valid(&record(Value::Whole(value), version(5))));
         }
         assert!(is_valid(&record(Value::Whole(&[0]), version(5))));

@@ -295,8 +295,9 @@ impl Replication {
             cx.watched.hot.note(cx.now, cx.map.partition_bits(), request);
         }
 
-        if matches!(request, Request::Put(put) if put.delta().is_some())
-            && let Err(failure) = derived::check_add(cx, namespace.mode)
+        if let Request::Put(put) = request
+            && put.delta().is_some()
+            && let Err(failure) = derived::check_add(cx, namespace.mode, put.options.once)
         {
             cx.refuse(target, failure);
             return Ok(());

@@ -119,4 +119,6 @@ features! {
     Losses = 6,
     /// Promises carry the clock of their replica.
     PromiseClocks = 6,
+    /// Counters remember sums, and nodes answer the queries of lock queues and of feeds that need only a majority.
+    Coordination = 6,
 }

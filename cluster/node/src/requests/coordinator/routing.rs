@@ -167,13 +167,14 @@ fn proposer_silence_nanos<D: Disk, R: Runtime>(
     Some(peers.unheard_nanos(cx.now, *first))
 }
 
-/// Whether it is too early to tell if that replica has stopped. An ADD cannot be repeated, so it waits for the answer.
+/// Whether it is too early to tell if that replica has stopped. An ADD that cannot be repeated waits for the answer.
 #[inline]
 pub(super) fn awaits_proposer<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     placed: &PlacedRequest<'_>,
 ) -> bool {
     is_direct(placed.request)
+        && !is_repeatable(placed.request)
         && proposer_silence_nanos(cx, placed)
             .is_some_and(|it| (HEDGE_NANOS_MIN..HEDGE_NANOS_MAX).contains(&it))
 }

@@ -105,12 +105,16 @@ pub(super) fn answer<D: Disk, R: Runtime>(
             cx.count_write(WriteSample { began: operation.began, bytes, count: 1, is_put });
             let (version, sum) =
                 operation.inclusion(version).map_or((version, None), |it| (it.version, it.sum));
-            debug_assert_eq!(
-                sum.is_some(),
-                operation.sum().is_some(),
-                "only its own proposals apply an ADD"
-            );
-            let sum = sum.map(i64::to_le_bytes);
+            // Another node may have proposed an earlier attempt.
+            let remembered = || operation.machine.remembered().sum_of(version);
+            let sum = match operation.sum().map(|_| sum.or_else(remembered)) {
+                Some(None) => {
+                    let what = "cannot add: another kind of write has used this idempotency key";
+                    let failure = Failure::new(Status::BAD_REQUEST, what);
+                    return clients.answer(cx, origin, &Answer::Failure(failure));
+                }
+                sum => sum.flatten().map(i64::to_le_bytes),
+            };
             let info = WriteInfo {
                 context: sum.as_slice().as_flattened(),
                 ..write_info(cx, version, acks, trace)

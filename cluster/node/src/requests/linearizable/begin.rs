@@ -128,8 +128,8 @@ impl Paxos {
     ) -> u64 {
         let Begun { token, needed, .. } = *begun;
         let (goal, derived) = match (begun.goal, begun.write, &origin) {
-            (goal, Some(write), _) if flags.has(OperationFlags::ADD) => {
-                (goal, Some(Derived::Add(Increment::new(begun.value, write.expiry))))
+            (goal @ Goal::Write(_, once), Some(write), _) if flags.has(OperationFlags::ADD) => {
+                (goal, Some(Derived::Add(Increment::new(begun.value, write.expiry, once))))
             }
             (Goal::Write(expect, once), _, Some(origin))
                 if origin.is_recomputed() && expect != Expect::Always =>

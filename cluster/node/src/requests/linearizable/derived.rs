@@ -13,7 +13,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::{Dot, OriginId, Timestamp, Value, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_net::internal::parse_integer;
-use annulus_net::wire::fields::{OperationFlags, Version};
+use annulus_net::wire::fields::{OnceId, OperationFlags, Version};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 use smallvec::SmallVec;
@@ -33,9 +33,9 @@ const NEVER: Expect =
     Expect::Version((Timestamp(1), Dot { origin: OriginId(u32::MAX), sequence: 1 }));
 
 impl Increment {
-    pub(super) fn new(delta: Value<'_>, expiry: Expiry) -> Increment {
+    pub(super) fn new(delta: Value<'_>, expiry: Expiry, once: Option<OnceId>) -> Increment {
         let delta = *delta.side_by_side().first_chunk().expect("the decoder has checked its size");
-        Increment { delta, expiry, sum: 0, has_overflowed: false }
+        Increment { delta, expiry, sum: 0, has_overflowed: false, is_repeatable: once.is_some() }
     }
 
     pub(super) fn refusal(self) -> Failure<'static> {
@@ -56,6 +56,7 @@ impl Increment {
 pub(crate) fn check_add<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     mode: Mode,
+    once: Option<OnceId>,
 ) -> Result<(), Failure<'static>> {
     if mode != Mode::Linearizable {
         let what = "`add` requires a linearizable namespace; create one with `annulus ns create NAME --mode linearizable`";
@@ -67,10 +68,20 @@ pub(crate) fn check_add<D: Disk, R: Runtime>(
             "`add` requires format version 5; upgrade all nodes, and run `annulus finalize`",
         ));
     }
+    if once.is_some() && !cx.schema.has(Feature::Coordination) {
+        let what = "an `add` with an idempotency key requires format version 6";
+        return Err(Failure::new(Status::UNSUPPORTED, what));
+    }
     Ok(())
 }
 
 impl Operation {
+    /// The last result of an ADD, if the key must remember it.
+    pub(super) fn repeatable_sum(&self) -> Option<i64> {
+        let Some(Derived::Add(add)) = self.derived else { return None };
+        add.is_repeatable.then_some(add.sum)
+    }
+
     /// The last result of an ADD.
     pub(super) fn sum(&self) -> Option<i64> {
         if let Some(Derived::Add(add)) = self.derived { Some(add.sum) } else { None }

@@ -106,6 +106,8 @@ pub(super) struct Increment {
     /// The last result, and whether the last value that gave none was an integer.
     pub(super) sum: i64,
     pub(super) has_overflowed: bool,
+    /// The client can repeat it, so the key must remember the result.
+    pub(super) is_repeatable: bool,
 }
 
 /// A proposal that includes a write.

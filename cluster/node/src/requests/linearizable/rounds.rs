@@ -13,7 +13,7 @@
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Moment;
-use annulus_cluster::linearizable::once::{CLIENTS_MAX, is_in_time};
+use annulus_cluster::linearizable::once::{CLIENTS_MAX, PROPOSED_SUMS_MAX, is_in_time};
 use annulus_cluster::linearizable::{Ended, Goal, Head, Version};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Dot, OriginId, Timestamp, Value};
@@ -141,7 +141,7 @@ impl Paxos {
         let gap = ballot.0.saturating_sub(first.machine.base().map_or(0, |(stamp, _)| stamp.0));
         let count_max = gap.min(u64::from(RIDERS_MAX) + 1);
         let mut writers: SmallVec<[u64; CLIENTS_MAX]> = once.iter().map(|it| it.client).collect();
-        let mut last = slot;
+        let (mut last, mut sums) = (slot, usize::from(first.repeatable_sum().is_some()));
         let (ttl_start, requested_up_to) = (first.machine.ttl_start(), first.serves_up_to);
         let queued = self.take_queued(slot);
         for &next in &queued {
@@ -166,11 +166,17 @@ impl Paxos {
             if is_served && !expect.holds(Some(&head), cx.wall) {
                 continue;
             }
+            // The key must remember all idempotency keys of the proposal.
+            let has_sum = rider.repeatable_sum().is_some();
+            let is_full = if has_sum {
+                sums == PROPOSED_SUMS_MAX
+            } else {
+                writers.len() - sums == CLIENTS_MAX
+            };
             if !is_served
                 || self.included.len() as u64 >= count_max
                 || !rider.machine.may_ride(&head, first.machine.remembered(), ballot, cx.wall)
-                || once
-                    .is_some_and(|it| writers.len() == CLIENTS_MAX || writers.contains(&it.client))
+                || once.is_some_and(|it| is_full || writers.contains(&it.client))
                 || rider.machine.deadline() <= cx.now
                 || cx.pauses().has_interrupted(rider.began, cx.now)
             {
@@ -184,6 +190,7 @@ impl Paxos {
                     break;
                 }
                 writers.extend(once.map(|it| it.client));
+                sums += usize::from(has_sum);
                 self.included.push((next, once));
                 last = next;
             }
@@ -204,7 +211,11 @@ impl Paxos {
         let (memory, (mut last, _)) = (&mut self.contents.memory, self.included[0]);
         memory.copy_from(self.operations[last].machine.remembered());
         for (later, &(slot, once)) in (0..self.included.len()).rev().zip(&self.included) {
-            memory.add(once, version_before(proposal, later));
+            let version = version_before(proposal, later);
+            match once.zip(self.operations[slot].repeatable_sum()) {
+                Some((id, sum)) => memory.add_sum(id, version, sum),
+                None => memory.add(once, version),
+            }
             last = slot;
         }
         self.operations[last].build_write(proposal, memory, &mut self.draft);
@@ -328,6 +339,11 @@ impl Paxos {
         else {
             return;
         };
+        if let Ended::Written(version, _) = ended
+            && let sum @ Some(_) = self.contents.memory.sum_of(version)
+        {
+            operation.inclusions.push(Inclusion { proposal: version, version, sum });
+        }
         if matches!(ended, Ended::Read { .. }) {
             // Replying at once saves a copy of the value.
             let Some(origin) = operation.origin.take_if(|_| has_value) else { return };

@@ -313,6 +313,41 @@ fn add_requires_a_linearizable_namespace_and_the_newest_format() {
 }
 
 #[test]
+fn repeated_add_returns_its_sum_on_any_replica_and_counts_once() {
+    let mut busy = BusyKey::new(finalized(3));
+    busy.set("0");
+    let keys: Vec<_> = (1..=100).map(|client| busy.once(client)).collect();
+    let add_all = |busy: &mut BusyKey, node| {
+        let options = |once: &_| WriteOptions {
+            once: *once,
+            ..flagged(OperationFlags::ADD.with(OperationFlags::DIRECT))
+        };
+        let ids: Vec<u64> = keys
+            .iter()
+            .map(|once| busy.send(node, &1i64.to_le_bytes(), Ttl::Never, options(once)))
+            .collect();
+        let rounds = busy.count_rounds();
+        let sum = |id: &u64| {
+            response::decode_write(&busy.cluster.wait(node, *id).1).unwrap().sum().unwrap()
+        };
+        assert_eq!(
+            ids.iter().map(sum).collect::<Vec<_>>(),
+            (1..=100).collect::<Vec<_>>(),
+            "node {node}"
+        );
+        rounds
+    };
+    assert!(add_all(&mut busy, 1).proposals <= 2);
+    add_all(&mut busy, 1);
+    busy.put("7", WriteOptions::default());
+    busy.cluster.run(10 * MS);
+    busy.cluster.cut_off(1);
+    add_all(&mut busy, 3);
+    let (_, body) = busy.cluster.get(2, REGISTERS.0, &busy.key, OperationFlags::default());
+    assert_eq!(response::ReadReply::decode(&body).unwrap().values[0].value.to_vec(), b"7");
+}
+
+#[test]
 fn add_is_passed_on_if_the_own_disk_fails() {
     let mut busy = BusyKey::new(finalized(3));
     busy.set("7");

@@ -62,6 +62,8 @@ pub struct Promises {
     floors: PartitionTable<Floors>,
     /// The greatest promised floor of any partition. Most ballots are above it, and need no look at `floors`.
     floor_max: Timestamp,
+    /// No further ballot up to this is promised. Unlike the floors, it does not hold back late records.
+    retired: Timestamp,
     held: Latest<Promise>,
     /// The range that is being rebuilt, and the tokens in it that were granted since it was fenced.
     watch: Option<(TokenRange, BTreeSet<Token>)>,
@@ -76,6 +78,7 @@ impl Promises {
             floor,
             floors: PartitionTable::default(),
             floor_max: floor,
+            retired: Timestamp::ZERO,
             held: Latest::new(PROMISES_MAX),
             watch: None,
         }
@@ -113,6 +116,12 @@ impl Promises {
         floors.promised = floors.promised.max(floor);
     }
 
+    /// Promises no further ballot up to `last`, for any key.
+    #[doc(hidden)]
+    pub fn retire(&mut self, last: Timestamp) {
+        self.retired = self.retired.max(last);
+    }
+
     /// Raises the purge floor of a partition: dead records at or below it may be removed.
     pub fn purge(&mut self, partition: PartitionId, floor: Timestamp) {
         let floors = self.floors.get_mut(partition);
@@ -137,6 +146,9 @@ impl Promises {
         proposer: NodeId,
     ) -> Result<(), Timestamp> {
         self.check_above(token, ballot, proposer)?;
+        if ballot <= self.retired {
+            return Err(self.retired);
+        }
         self.put(token, Promise { ballot, proposer, from: ballot, is_granted: false });
         Ok(())
     }

@@ -46,7 +46,7 @@ use crate::membership::rebalance::moves::Moves;
 use crate::membership::rebalance::split::split_shard;
 use crate::membership::settings::Settings;
 use crate::membership::{ReplicationOptions, truncation};
-use crate::metadata::namespaces::Schema;
+use crate::metadata::namespaces::{Mode, Schema};
 use crate::metrics::ShardSnapshot;
 use crate::peers::PeerEvent;
 use crate::peers::links::Links;
@@ -266,6 +266,9 @@ impl Replication {
         self.next_background = cx.now;
         let mut moved = Some(Vec::new());
         let schema = Rc::clone(&cx.schema);
+        if schema.iter().any(|it| it.mode == Mode::Linearizable && previous.get(it.id).is_none()) {
+            self.paxos.retire_versions(cx.store.clock_last());
+        }
         let placement_groups = schema.placement_groups();
         let before = Rc::clone(&cx.network.topology);
         let generation = cx.schema.map().map_or(before.generation(), |map| map.generation);

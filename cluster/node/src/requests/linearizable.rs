@@ -233,6 +233,13 @@ impl Paxos {
         LateRecords::new(&self.promises, &self.wanted)
     }
 
+    /// A namespace has a new ID, and its keys have lost their records. Fencing tokens must not fall, so their next versions
+    /// must exceed all that this replica has accepted. Every majority contains a replica that has accepted the last one.
+    pub(crate) fn retire_versions(&self, clock: Timestamp) {
+        // The versions of a proposal lie this far below its ballot.
+        self.promises.borrow_mut().retire(Timestamp(clock.0 + u64::from(rounds::RIDERS_MAX)));
+    }
+
     /// Partitions were split this many more times.
     pub(crate) fn split(&self, splits: u32) {
         (0..splits).for_each(|_| self.promises.borrow_mut().split());

@@ -11,6 +11,7 @@
 //! | `heartbeats.rs` | the announcements of idle shards, bundled for the whole node |
 //! | `floors.rs` | up to which timestamp a replica, and all replicas, are complete |
 //! | `exceptions.rs` | up to which timestamp a replica is complete apart from the writes of some nodes |
+//! | `majority.rs` | when a replica has all acknowledged linearizable writes, although nodes are missing |
 //! | `basis.rs` | what two replicas know of each other at the beginning of a read |
 //! | `catch_up.rs` | which partitions to catch up and from where; hints to drop; gaps that are void |
 //! | `targets.rs` | the announcements that an incomplete replica must catch up with |
@@ -63,6 +64,7 @@ mod figures;
 mod floors;
 mod handover;
 mod heartbeats;
+mod majority;
 mod promises;
 mod succession;
 mod targets;
@@ -74,6 +76,7 @@ pub use floors::Floor;
 pub use {
     basis::Basis,
     handover::{Handover, Presence},
+    majority::{MajorityRounds, Voters},
     succession::Succession,
 };
 
@@ -323,7 +326,7 @@ struct Peer {
     sent_epoch: u32,
     /// Whether the last message did not complete its round.
     has_more: bool,
-    /// It has just started, and waits for a round with a later clock than this one.
+    /// It waits for a round with a later clock than this one, for example because it has just started.
     awaits_round_after: Option<Timestamp>,
     /// Since when a reply is outstanding.
     waiting_since: Instant,

@@ -12,6 +12,7 @@ mod back_off;
 mod basis;
 mod handover;
 mod heartbeats;
+mod majority;
 mod model;
 
 const MS: u64 = 1_000_000;

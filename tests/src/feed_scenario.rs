@@ -78,6 +78,10 @@ impl FeedScenario {
             options.durability = Durability::Sync;
         }
         (options.finalized, feeds.is_linearizable) = (true, true);
+        // As in the drivers, most readers need only a majority. Those that end are checked more strictly.
+        feeds.needs_majority = seed % 8 < 6;
+        feeds.allows_missing_nodes |= feeds.needs_majority;
+        feeds.catches_up = feeds.needs_majority && seed.is_multiple_of(3);
         let (mix, keys) = (&mut options.mix, [3, 12][rng.index(2)]);
         mix.targets =
             vec![Target { namespace: REGISTERS, keys, weights: [5, 6, 3, 2, 3], ttl_one_in: 0 }];

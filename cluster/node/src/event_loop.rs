@@ -235,7 +235,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             must_confirm_stop: false,
         };
         server.replication.begin(&server.cx);
-        server.cx.offer_hedging();
+        server.cx.offer_features();
         server
     }
 
@@ -370,7 +370,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         worked |= self.requests().resume(wires) | self.redis().resume(wires);
         worked |= !self.connections.undeferred.is_empty() && self.receive_deferred(wires);
         let ShardServer { cx, connections, redis, replication, waker, .. } = self;
-        if connections.watches.is_some() {
+        if connections.watches.is_some() || !replication.feeds.turn_queries.is_empty() {
             worked |= RequestHandler { cx, replication, connections }.serve_watches(wires, waker);
         }
         let clients = &mut Clients { connections, redis, wires };
@@ -597,7 +597,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.connections.gate.set_schema(Rc::clone(&schema));
         self.cx.watched.usage.get_mut().follow(|id| schema.resolve(id).map(|it| it.id));
         let before = std::mem::replace(&mut self.cx.schema, schema);
-        self.cx.offer_hedging();
+        self.cx.offer_features();
         let Watched { sizes, quotas, .. } = &mut self.cx.watched;
         sizes::follow_quotas(sizes, quotas, &self.cx.schema, self.cx.now);
         self.replication.repair.forget_dropped(&mut self.cx, &before);

@@ -9,6 +9,7 @@ pub(crate) mod handler;
 pub(crate) mod in_order;
 pub(crate) mod order;
 pub(crate) mod pages;
+mod queueing;
 pub(crate) mod sessions;
 pub(crate) mod waiting_pages;
 pub(crate) mod watches;

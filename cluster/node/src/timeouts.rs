@@ -245,3 +245,13 @@ pub(crate) const WATCH_REREAD_MS: u64 = 5;
 pub(crate) const WATCH_GRID_NANOS: u64 = 500_000_000;
 /// Retry delay for clients while the memory for watches is full.
 pub(crate) const WATCH_FULL_RETRY_MS: u32 = 1000;
+/// How long a call may take to write its lock before the next one has its turn.
+pub(crate) const TURN_NANOS: u64 = 1_000_000_000;
+/// How long the calls then have to queue again. Drivers pause for up to 100 ms between requests.
+pub(crate) const ROLL_CALL_NANOS: u64 = 200_000_000;
+/// How long the arbiter of a lock holds the request of a shard.
+pub(crate) const TURN_WAIT_NANOS: u64 = 30_000_000_000;
+/// Timeout for the first reply of an arbiter in the same data centre.
+pub(crate) const ARBITER_PROBE_NANOS: u64 = 50_000_000;
+/// Interval at which a shard checks whether its locks have other arbiters.
+pub(crate) const ARBITER_REVIEW_NANOS: u64 = 100_000_000;

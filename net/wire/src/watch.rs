@@ -55,6 +55,12 @@ pub enum WatchKind {
 }
 
 impl WatchKind {
+    /// The ID of the call, if the request names one.
+    #[must_use]
+    pub fn waiter(self) -> Option<u64> {
+        self.parts().1.map(|[waiter, _]| waiter)
+    }
+
     fn decode(code: u16, reader: &mut Reader<'_>) -> Result<WatchKind, Refusal> {
         match code {
             0 => Ok(WatchKind::Plain),

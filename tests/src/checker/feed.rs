@@ -4,7 +4,8 @@
 //! that wins over it, unless the write was lost with the only disks that had it. The cursor of a reader that has caught up
 //! is at or above every such write that was acknowledged before the reader started. A cursor with exceptions claims
 //! the same up to a later timestamp, for the writes of all nodes but those that it names, and those that have forgotten
-//! them in an undetected rollback.
+//! them in an undetected rollback. A reader that has caught up with a majority lacks no acknowledged write, whichever nodes
+//! its cursor names.
 
 use std::collections::BTreeMap;
 
@@ -26,6 +27,8 @@ pub struct Checkpoint {
     pub cursor: Timestamp,
     /// If the reader has caught up: when it started.
     pub caught_up_since: Option<u64>,
+    /// Whether the reader has required the writes of a majority.
+    pub has_majority: bool,
     /// The greatest version received since the mirror was empty, by key.
     pub versions: BTreeMap<u32, Version>,
 }
@@ -104,23 +107,27 @@ pub(crate) fn check_with_exceptions<'a>(
             version.timestamp <= checkpoint.cursor
                 || exceptions.covers(version.timestamp, coordinator_of(version))
         };
-        let is_missing = |write: &Write, version: Version| match received {
-            _ if version.timestamp > checkpoint.cursor
+        let is_earlier = |write: &Write| {
+            write.acked.zip(checkpoint.caught_up_since).is_some_and(|(acked, since)| acked < since)
+        };
+        let lacks = |version: Version| match received {
+            Some(received) => *received < version,
+            // A full copy does not contain the tombstones that were purged before it.
+            None => !writes.iter().any(|other| other.may_hide(history, version, checkpoint.at)),
+        };
+        let is_missing = |write: &Write, version: Version| match () {
+            () if checkpoint.has_majority && is_earlier(write) && lacks(version) => true,
+            () if version.timestamp > checkpoint.cursor
                 && !exceptions.nodes().is_empty()
                 && is_forgotten(history, write, version, checkpoint.at) =>
             {
                 false
             }
-            _ if !is_covered(version) && exceptions.nodes().contains(&coordinator_of(version)) => {
+            () if !is_covered(version) && exceptions.nodes().contains(&coordinator_of(version)) => {
                 false
             }
-            _ if !is_covered(version) => write
-                .acked
-                .zip(checkpoint.caught_up_since)
-                .is_some_and(|(acked, since)| acked < since),
-            Some(received) => *received < version,
-            // A full copy does not contain the tombstones that were purged before it.
-            None => !writes.iter().any(|other| other.may_hide(history, version, checkpoint.at)),
+            () if !is_covered(version) => is_earlier(write),
+            () => lacks(version),
         };
         let write = writes.iter().find(|it| {
             it.version.is_some_and(|version| is_missing(it, version)) && it.survives(checkpoint.at)
@@ -162,7 +169,13 @@ mod tests {
                 answer: Answer::Written(Receipt { version, acks: 3, primary: 3, durable: 3 }),
             }];
             let (cursor, versions) = (Timestamp(cursor), BTreeMap::new());
-            let checkpoint = Checkpoint { at: 40, cursor, caught_up_since: Some(35), versions };
+            let checkpoint = Checkpoint {
+                at: 40,
+                cursor,
+                caught_up_since: Some(35),
+                has_majority: false,
+                versions,
+            };
             let exceptions = Exceptions::new(Timestamp(30), missing.iter().copied());
             check_with_exceptions(&history, [(&checkpoint, exceptions)].into_iter()).is_empty()
         };

@@ -52,6 +52,8 @@ pub struct FeedOptions {
     pub disabled_rule: Option<FeedRule>,
     /// Whether readers accept cursors with exceptions, except when they are audited.
     pub allows_missing_nodes: bool,
+    /// Whether those cursors must also cover the acknowledged writes of the missing nodes, in a linearizable namespace.
+    pub needs_majority: bool,
     /// Whether readers always end when they have caught up, and then start again.
     pub catches_up: bool,
     /// Whether the linearizable namespace has the feed, instead of the last-write-wins namespaces.
@@ -71,6 +73,7 @@ impl Default for FeedOptions {
             pause_max: 20_000_000,
             disabled_rule: None,
             allows_missing_nodes: false,
+            needs_majority: false,
             catches_up: false,
             is_linearizable: false,
             keys: 0,

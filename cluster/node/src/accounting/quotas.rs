@@ -8,6 +8,8 @@
 //! The first attempt of a call has paid for its hedges. Any client can mark a request as a hedge, so hedges use a small
 //! account of their own, and are charged like other requests while that account is in debt.
 //!
+//! A holder loses its lock if the renewals are refused. While a namespace is in debt, they use a reserve with the same rates.
+//!
 //! A storage quota has two limits: one for live data, and one for the tombstones that a change feed keeps
 //! (`requests/admission/admit.rs`). Together they bound the disk space of the namespace.
 //!
@@ -99,6 +101,8 @@ pub(crate) struct Account {
     messages: [String; 4],
     /// The account for the hedges of this one.
     hedges: Option<Rc<Account>>,
+    /// The reserve for the renewals and releases of locks.
+    leases: Option<Rc<Account>>,
 }
 
 impl Account {
@@ -118,11 +122,14 @@ impl Account {
         let hedge_usage = Arc::clone(usage.hedges.get_or_init(Arc::default));
         let hedges =
             Account::with_usage(number | HEDGE_NUMBER_BIT, first_id, name, share, hedge_usage);
+        let lease_usage = Arc::clone(usage.leases.get_or_init(Arc::default));
+        let rates = Quota { stored_bytes: 0, ..quota };
+        let leases = Some(Rc::new(Account::with_usage(number, first_id, name, rates, lease_usage)));
         let own = Account::with_usage(number, first_id, name, quota, usage);
         // A share of 0 would be no limit.
         let is_tiny = |rate| (1..HEDGE_RATE_DIVISOR).contains(&rate);
         let has_share = !is_tiny(quota.requests_per_second) && !is_tiny(quota.bytes_per_second);
-        Account { hedges: has_share.then(|| Rc::new(hedges)), ..own }
+        Account { hedges: has_share.then(|| Rc::new(hedges)), leases, ..own }
     }
 
     fn with_usage(
@@ -164,6 +171,7 @@ impl Account {
             numbers: Cell::default(),
             messages,
             hedges: None,
+            leases: None,
         }
     }
 
@@ -174,6 +182,13 @@ impl Account {
         self.checked_at.set(now);
         let is_clear = |it: &Account| it.debt(now).is_none() && !it.is_full();
         self.hedges.clone().filter(|it| is_clear(&self) && is_clear(it)).unwrap_or(self)
+    }
+
+    /// The account to which the renewal or release of a lock is charged.
+    #[cold]
+    pub(crate) fn for_lease(self: Rc<Account>, now: Instant) -> Rc<Account> {
+        let takes_over = |it: &Rc<Account>| self.debt(now).is_some() && it.debt(now).is_none();
+        self.leases.clone().filter(takes_over).unwrap_or(self)
     }
 
     /// Checks the rates, and the stored bytes if the request `grows` them.

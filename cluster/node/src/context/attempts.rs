@@ -12,7 +12,7 @@ use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::model::{NamespaceId, Timestamp};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{Condition, OnceId, TimestampBounds};
-use annulus_net::wire::hello::{FEATURE_HEDGE, FEATURE_HEDGED};
+use annulus_net::wire::hello::{FEATURE_COORDINATION, FEATURE_HEDGE, FEATURE_HEDGED};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
@@ -31,10 +31,15 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         self.schema.has(Feature::HedgedWrites)
     }
 
-    /// Reports that to the clients that send HELLO from now on.
-    pub(crate) fn offer_hedging(&mut self) {
-        if self.may_hedge() {
-            Rc::make_mut(&mut self.server_info).welcome.features |= FEATURE_HEDGE | FEATURE_HEDGED;
+    /// Offers the features of the cluster's format version to the clients that send HELLO from now on.
+    pub(crate) fn offer_features(&mut self) {
+        for (feature, bits) in [
+            (Feature::HedgedWrites, FEATURE_HEDGE | FEATURE_HEDGED),
+            (Feature::Coordination, FEATURE_COORDINATION),
+        ] {
+            if self.schema.has(feature) {
+                Rc::make_mut(&mut self.server_info).welcome.features |= bits;
+            }
         }
     }
 

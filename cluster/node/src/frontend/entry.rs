@@ -18,7 +18,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Replies, User};
-use annulus_net::wire::fields::OperationFlags;
+use annulus_net::wire::fields::{Condition, OperationFlags, Ttl};
 use annulus_net::wire::operation::{Delete, Operation, Put};
 use annulus_net::wire::response::{Failure, decode_failure};
 use annulus_net::wire::scan::Scan;
@@ -37,8 +37,14 @@ use crate::delivery::mesh::overloaded;
 use crate::delivery::reply::Target;
 use crate::frontend::access::{self, Action, Denial};
 use crate::frontend::audit::{AuditedClient, PendingChange, Port, Rejection};
+use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
 use crate::requests::scan::route_scan;
+
+/// The value of a lock begins with this many hexadecimal digits.
+const LOCK_ID_SIZE: usize = 32;
+/// Longer values count as other puts, so that they cannot grow a namespace much beyond its storage quota.
+const LOCK_VALUE_SIZE_MAX: usize = 256;
 
 /// Counts a request, checks its permissions, and writes a refusal to the audit log.
 #[inline]
@@ -100,7 +106,32 @@ pub(crate) fn operation_account<D: Disk, R: Runtime>(
 ) -> Option<Rc<Account>> {
     let account = account(cx, operation.namespace())?;
     let is_repeated = matches!(operation, Operation::Put(Put { options, .. }) | Operation::Delete(Delete { options, .. }) if options.flags.has(OperationFlags::REPEATED));
-    Some(if is_repeated || replies.is_hedged() { account.for_hedge(cx.now) } else { account })
+    let is_hedge = is_repeated || replies.is_hedged();
+    let account = if is_hedge { account.for_hedge(cx.now) } else { account };
+    Some(if maintains_lock(cx, operation) { account.for_lease(cx.now) } else { account })
+}
+
+/// Whether an operation has the form of the renewal or the release of a lock, which the drivers of all releases use.
+#[inline(never)]
+fn maintains_lock<D: Disk, R: Runtime>(cx: &Context<D, R>, operation: &Operation<'_>) -> bool {
+    let is_lock_value = |value: &[u8]| {
+        value.split_at_checked(LOCK_ID_SIZE).is_some_and(|(id, owner)| {
+            id.iter().all(u8::is_ascii_hexdigit) && owner.first().is_none_or(|it| *it == b' ')
+        })
+    };
+    let has_form = match operation {
+        Operation::Get(_) => false,
+        Operation::Delete(Delete { options, .. }) => {
+            matches!(options.condition, Condition::IfVersion(_))
+        }
+        Operation::Put(Put { options, ttl, value, .. }) => {
+            matches!((options.condition, ttl), (Condition::IfVersion(_), Ttl::Millis(_)))
+                && value.len() <= LOCK_VALUE_SIZE_MAX
+                && is_lock_value(&value.side_by_side())
+        }
+    };
+    has_form
+        && cx.schema.resolve(operation.namespace()).is_some_and(|it| it.mode == Mode::Linearizable)
 }
 
 /// Charges an admitted native request, unless its quota refuses it.
@@ -122,13 +153,17 @@ pub(crate) fn charge<'a, D: Disk, R: Runtime>(
 }
 
 /// What an operation is charged before its response is known.
-pub(crate) fn demand_of(operation: &Operation<'_>) -> Demand {
+pub(crate) fn demand_of<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    operation: &Operation<'_>,
+) -> Demand {
     let value_size = match operation {
         Operation::Put(put) => Some(put.value.len()),
         Operation::Get(_) | Operation::Delete(_) => None,
     };
     let bytes = operation.key().1.len() + value_size.unwrap_or(0);
-    Demand { requests: 1, bytes: bytes as u64, grows: value_size.is_some(), is_page: false }
+    let grows = value_size.is_some() && !maintains_lock(cx, operation);
+    Demand { requests: 1, bytes: bytes as u64, grows, is_page: false }
 }
 
 /// Passes admitted requests to the replication services, or to the shard that owns their key.

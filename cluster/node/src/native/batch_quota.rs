@@ -31,7 +31,7 @@ impl BatchQuota {
         index: u32,
         operation: &Operation<'_>,
     ) -> Result<(), Failure<'a>> {
-        let demand = entry::demand_of(operation);
+        let demand = entry::demand_of(cx, operation);
         if self.admitted.contains(&account.number) {
             account.check_storage(demand.grows)?;
             account.charge(demand);

@@ -62,7 +62,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             return replies.failure(ticket, &OLD_CLIENT.into());
         }
         if let Some(account) = operation_account(self.cx, replies, &operation) {
-            if let Err(failure) = charge(self.cx, &account, demand_of(&operation)) {
+            if let Err(failure) = charge(self.cx, &account, demand_of(self.cx, &operation)) {
                 return replies.failure(ticket, &failure);
             }
             if operation.opcode() == Opcode::Get {

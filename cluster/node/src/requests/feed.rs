@@ -5,7 +5,7 @@
 //!         -> cursor.rs    is the cursor of this feed, and are its deletes still here (`aging.rs`)?
 //!         -> history.rs   was the cursor issued from the data that the nodes have now?
 //!         -> present.rs   on request: the clocks of all members
-//!         -> coverage.rs  the tokens that this shard can serve, and their watermark; `missing.rs`
+//!         -> coverage.rs  the tokens that this shard can serve, and their watermark; `missing.rs`, `majority.rs`
 //!         -> waits for a change, if the reader is current, or for the first cursor of a full copy
 //!         -> page.rs      the ring of changed keys, or a scan; waits until the records are durable
 //!         -> settle.rs    in a linearizable namespace: replaces them by chosen records (`query.rs`, `votes.rs`)
@@ -25,6 +25,7 @@ mod copy;
 mod coverage;
 mod cursor;
 mod history;
+mod majority;
 mod missing;
 mod page;
 mod poll;
@@ -56,13 +57,14 @@ use annulus_net::wire::status::Status;
 
 use self::aging::{AgingClock, Pace};
 use self::coverage::Coverages;
-use self::query::{FeedQuery, RecordId};
+use self::majority::Majorities;
+use self::query::{FeedQuery, RecordId, TurnQuery};
 use self::settle::Progress;
 use self::tokens::{TokenPoll, TokenPolls};
 use crate::Replication;
 use crate::accounting::timing::Label;
 use crate::commands::error::AdminError;
-use crate::context::done::{Service, ServiceResult};
+use crate::context::done::{Done, Service, ServiceResult};
 use crate::context::memory::reserve;
 use crate::context::responder::Responder;
 use crate::context::serving::RequestKind;
@@ -75,6 +77,7 @@ use crate::delivery::reply::client_message;
 use crate::forward::{ForwardRequest, Route};
 use crate::health::abilities::{MAY_RUN, STORES_PROMPTLY, TAKES_FORWARDS};
 use crate::metadata::namespaces::Mode;
+use crate::metadata::upgrade::Feature;
 use crate::metrics::{CursorLag, Stage};
 use crate::requests::admission::admit::{self, DataRequest};
 use crate::requests::admission::gate;
@@ -113,6 +116,9 @@ pub enum FeedRule {
     CursorIdentity,
     /// In a linearizable namespace, only chosen records are sent.
     ChosenRecords,
+    /// A reader that relies on a majority ends only when this replica has what a majority had. It would otherwise miss
+    /// the acknowledged writes that a dead node has sent only to a third replica.
+    MajorityWrites,
 }
 
 /// The change feeds of one shard.
@@ -124,7 +130,10 @@ pub(crate) struct Feeds {
     /// The namespaces that have a ring of changed keys, with the time of their last request.
     followed: BTreeMap<NamespaceId, Instant>,
     token_polls: TokenPolls,
+    /// For the native port.
+    pub(crate) turn_queries: Vec<TurnQuery>,
     coverages: Coverages,
+    majorities: Majorities,
     aging: AgingClock,
     next_sweep: Instant,
     is_draining: bool,
@@ -138,7 +147,9 @@ impl Feeds {
             checked: (Lsn::ZERO, now),
             followed: BTreeMap::new(),
             token_polls: TokenPolls::new(),
+            turn_queries: Vec::new(),
             coverages: Coverages::new(now),
+            majorities: Majorities::default(),
             aging: AgingClock::new(floor, now),
             next_sweep: now,
             is_draining: false,
@@ -369,14 +380,26 @@ fn serve<D: Disk, R: Runtime>(
         Ok(feed) => feed,
         Err(error) => return refuse(cx, poll.origin, error),
     };
-    let Replication { feeds, replica, .. } = replication;
+    let needs_majority = majority::is_requested(cx, &poll.request);
+    if needs_majority && !cx.schema.has(Feature::Coordination) {
+        return refuse(cx, poll.origin, refusal(Status::UNSUPPORTED, OLD_FORMAT));
+    }
+    let Replication { feeds, replica, forwards, .. } = replication;
     let group = feed.namespace.placement_group();
+    let needs_majority = needs_majority && feeds.obeys(FeedRule::MajorityWrites);
     let coverage =
         feeds.coverages.of(cx, &replica.tracking, group, WATERMARK_NANOS, feeds.disabled_rule);
     let (served, unserved) = divide_ranges(&poll.request.ranges, &coverage.served);
     let (complete, slowest_node, incarnations) =
         (coverage.watermark, coverage.slowest_node.0, coverage.incarnations);
-    let exceptions = poll.request.exceptions().map(|_| coverage.exceptions).unwrap_or_default();
+    let mut exceptions = poll.request.exceptions().map(|_| coverage.exceptions).unwrap_or_default();
+    if needs_majority && !exceptions.nodes().is_empty() {
+        let tracking = &replica.tracking;
+        let confirmed =
+            feeds.majorities.confirmed(cx, tracking, forwards, feed.namespace, coverage);
+        let reach = exceptions.reach(Timestamp::ZERO).min(confirmed);
+        exceptions = Exceptions::new(reach, exceptions.nodes().iter().copied());
+    }
     let is_served = served.first().is_some_and(|range| range.first == poll.request.first_token());
     // A replica with a full disk receives no writes. It serves a reader only if no other replica is available.
     let is_full = cx.store.space_level() >= SpaceLevel::RefuseData;
@@ -397,6 +420,12 @@ fn serve<D: Disk, R: Runtime>(
     }
     if poll.request.flags & PRESENT != 0 && poll.present.is_none() {
         return present::request_clocks(replication, cx, poll);
+    }
+    if needs_majority
+        && !poll.left_out.is_empty()
+        && !majority::remains(cx, &served, &poll.left_out)
+    {
+        return refuse(cx, poll.origin, refusal(Status::UNAVAILABLE, NO_CLOCKS));
     }
     let watermark = match cursor::next(replication, cx, feed, complete, NodeId(slowest_node)) {
         Ok(watermark) => watermark,
@@ -438,6 +467,10 @@ fn serve<D: Disk, R: Runtime>(
 const DISK_FULL: &str = "cannot read changes from this replica: its disk is full";
 const NO_REPLICA: &str = "cannot read changes: no complete replica of the token range is reachable";
 const NO_MAJORITY: &str = "cannot read changes: too few replicas of a changed key could vote";
+const NO_CLOCKS: &str =
+    "cannot read all acknowledged changes: a majority of the replicas is unreachable";
+const NO_VOTE: &str = "this replica is incomplete, or has another topology";
+const OLD_FORMAT: &str = "a feed with only a majority requires format version 6";
 
 fn is_linearizable<D: Disk, R: Runtime>(cx: &Context<D, R>, namespace: NamespaceId) -> bool {
     cx.schema.get(namespace).is_some_and(|it| it.mode == Mode::Linearizable)
@@ -467,6 +500,21 @@ pub(crate) fn serve_query<D: Disk, R: Runtime>(
         FeedQuery::Tokens { after, wait_ms } => {
             let until = cx.now.after_nanos(u64::from(wait_ms.min(CHANGE_WAIT_MS_MAX)) * 1_000_000);
             feeds.token_polls.push(cx.now, TokenPoll { origin, namespace, after, until });
+        }
+        FeedQuery::Clock { generation } => {
+            match majority::own_clock(cx, &mut replica.tracking, namespace, generation) {
+                Some(clock) => {
+                    let reply = Ok(clock.0.to_le_bytes().to_vec());
+                    cx.spawn(std::future::ready(Done::Admin { origin, reply }));
+                }
+                None => refuse(cx, origin, refusal(Status::UNAVAILABLE, NO_VOTE)),
+            }
+        }
+        FeedQuery::Turn { .. } if feeds.is_draining => {
+            refuse(cx, origin, refusal(Status::SHUTTING_DOWN, "the server is draining"));
+        }
+        FeedQuery::Turn { token, key, request } => {
+            feeds.turn_queries.push(TurnQuery { namespace, token, key, request, origin });
         }
     }
 }

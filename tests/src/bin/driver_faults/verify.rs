@@ -295,7 +295,13 @@ impl<'e> Events<'e> {
             }
             mirrors.insert(text, versions.clone());
             let (at, caught_up_since) = (feed.replied_ns, Some(feed.sent_ns));
-            checkpoints.push(Checkpoint { at, cursor: *cursor, caught_up_since, versions });
+            checkpoints.push(Checkpoint {
+                at,
+                cursor: *cursor,
+                caught_up_since,
+                has_majority: false,
+                versions,
+            });
             readers.push(last);
         }
         // One pass is much faster, so single checkpoints are checked only to find the first wrong one.

@@ -221,7 +221,10 @@ impl Reader {
             let _ = connection.wire.send(now, deadline, 0, &command, &mut out);
         }
         self.next_at = connection.until;
-        while let Some((lane, request)) = self.reader.next_request() {
+        while let Some((lane, mut request)) = self.reader.next_request() {
+            if self.options.needs_majority && request.exceptions().is_some() {
+                request.flags |= annulus_net::wire::changes::MAJORITY;
+            }
             match connection.wire.send(
                 now,
                 deadline,
@@ -353,6 +356,7 @@ impl Reader {
             at: now.0,
             cursor: cursor.timestamp,
             caught_up_since: is_finished.then_some(self.started.0),
+            has_majority: self.options.needs_majority,
             versions: (0..self.options.keys).filter_map(version_of).collect(),
         };
         self.checkpoints.push((checkpoint, exceptions));

@@ -57,6 +57,8 @@ pub(super) struct SharedUsage {
     pub(super) page_due_nanos: AtomicU64,
     /// The usage of the allowance for hedges.
     pub(super) hedges: OnceLock<Arc<SharedUsage>>,
+    /// The usage of the reserve for locks.
+    pub(super) leases: OnceLock<Arc<SharedUsage>>,
 }
 
 /// Whether an event has happened in about the last 10 s. Shards write to it about once per second at most.

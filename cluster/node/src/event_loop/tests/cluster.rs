@@ -16,6 +16,7 @@ mod linearizable_one_disk;
 mod linearizable_reads;
 mod linearizable_rounds;
 mod linearizable_writes;
+mod locks;
 mod moves;
 pub(crate) mod once;
 mod order;

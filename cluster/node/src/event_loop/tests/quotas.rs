@@ -415,6 +415,44 @@ fn add_obeys_every_quota_and_counts_only_if_admitted() {
 }
 
 #[test]
+fn lock_is_renewed_and_released_at_the_storage_quota_and_while_others_are_in_debt() {
+    let value = [b"0123456789abcdef".repeat(2), b" owner".to_vec()].concat();
+    let Operation::Put(lock) = put(b"lock", &value) else { unreachable!("it is a put") };
+    for (quota, refusal) in [
+        (Quota { stored_bytes: 400, ..Quota::default() }, Status::FULL),
+        (Quota { bytes_per_second: 150, ..Quota::default() }, Status::RATE_LIMITED),
+    ] {
+        let settings = Settings { mode: Some(Mode::Linearizable), ..Settings::default() };
+        let mut tenant = Tenant::with_settings(quota, &settings);
+        let write = |tenant: &mut Tenant, operation| {
+            let (status, body) = tenant.send(&[Outgoing::Operation(operation)]).remove(0);
+            assert_eq!(status, Status::OK, "{quota:?}");
+            let version = annulus_net::wire::response::decode_write(&body).unwrap().version;
+            WriteOptions {
+                condition: annulus_net::wire::Condition::IfVersion(version),
+                ..WriteOptions::default()
+            }
+        };
+        let lock = Put { ttl: Ttl::Millis(3_600_000), ..lock };
+        let options = write(&mut tenant, Operation::Put(lock));
+        write(&mut tenant, put(b"large", &[7; 12_000]));
+        tenant.wait(60_000 * MS);
+        let other = Put { value: b"another kind of value".into(), options, ..lock };
+        assert_eq!([lock, other].map(|it| tenant.status(Operation::Put(it))), [refusal; 2]);
+        let options = write(&mut tenant, Operation::Put(Put { options, ..lock }));
+        write(
+            &mut tenant,
+            Operation::Delete(Delete {
+                token: lock.token,
+                namespace: LIMITED,
+                key: b"lock",
+                options,
+            }),
+        );
+    }
+}
+
+#[test]
 fn storage_quota_does_not_count_siblings_that_are_gone() {
     let settings = Settings { mode: Some(Mode::Siblings), ..Settings::default() };
     let quota = Quota { stored_bytes: 1_000, ..Quota::default() };

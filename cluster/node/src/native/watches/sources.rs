@@ -167,8 +167,8 @@ impl Sources {
         (self.next_review, self.checked) = (cx.now.after_nanos(WATCH_POLL_NANOS), None);
         let before = std::mem::take(&mut self.partitions);
         self.remote.values_mut().for_each(|source| source.urgency = Urgency::Unused);
-        self.local.retain(|namespace, _| table.counts.contains_key(namespace));
-        for &namespace in table.counts.keys() {
+        self.local.retain(|namespace, _| table.first_from(*namespace, Token::MIN).is_some());
+        for namespace in table.namespaces() {
             let mut next = Some(Token::MIN);
             while let Some(name) = next.and_then(|token| table.first_from(namespace, token)) {
                 next = self.add(cx, feeds, namespace, name.token).last.0.checked_add(1).map(Token);

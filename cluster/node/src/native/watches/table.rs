@@ -5,7 +5,9 @@
 //!                 ^                                             -> the same version: idle
 //!                 +--- its wait ends --- idle --- a later read finds another version: answered
 //! ```
-//! Invariant: a waiter is answered only by a read that began after it arrived. A key has at most one read under way, and
+//! A QUEUE request causes no read. It waits here until `queues.rs` has a turn for it, and the arbiter *pins* the key instead.
+//!
+//! Invariant: a watch is answered only by a read that began after it arrived. A key has at most one read under way, and
 //! a change during that read causes another one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -15,13 +17,17 @@ use ahash::AHashMap;
 use annulus_engine::model::{Instant, NamespaceId, Token, TokenRange};
 use annulus_net::server_connection::Ticket;
 use annulus_net::wire::fields::Version;
+use annulus_net::wire::internal::WatchKind;
 
 use crate::delivery::answer::{ConnectionKey, Origin};
+use crate::requests::feed::query::{TurnRequest, TurnStep};
 use crate::timeouts::{WATCH_POLL_NANOS, WATCH_REREAD_MS};
 
 /// The memory of a waiter, and of a key apart from its bytes, including their shares of the trees.
-const WAITER_BYTES: usize = 288;
-const KEY_BYTES: usize = 640;
+const WAITER_BYTES: usize = 352;
+const KEY_BYTES: usize = 672;
+/// Most keys that are searched for a request to displace.
+const SEARCHED_KEYS_MAX: usize = 1024;
 
 /// A watched key.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,6 +46,24 @@ pub(crate) struct Waiter {
     /// `None` once its wait has ended.
     pub(crate) wait_until: Option<Instant>,
     pub(crate) deadline: Instant,
+    pub(crate) kind: WatchKind,
+    /// When its call began, by [`since_us`].
+    pub(crate) since_us: i64,
+}
+
+/// The requests that a read answers.
+#[derive(Default)]
+pub(crate) struct Answered {
+    pub(crate) with_value: Vec<Origin>,
+    /// They have the value, and do not want it again.
+    pub(crate) without_value: Vec<Origin>,
+}
+
+/// The requests whose time is over.
+#[derive(Default)]
+pub(crate) struct Expired {
+    pub(crate) unread: Vec<Origin>,
+    pub(crate) queued: Vec<Origin>,
 }
 
 /// A connection, and a number that is never reused.
@@ -78,6 +102,10 @@ struct WatchedKey {
     reading: BTreeSet<WaiterId>,
     /// They have `version`, which the last read has found.
     idle: BTreeSet<WaiterId>,
+    /// The QUEUE requests, the oldest call first.
+    queued: BTreeSet<(i64, WaiterId)>,
+    /// It is read even without a watch.
+    is_pinned: bool,
     version: Option<Version>,
     read: Option<ReadRoute>,
     /// It needs another read. Unless one is under way, it is in the queue.
@@ -96,6 +124,10 @@ pub(crate) struct WatchTable {
     /// The number of keys of each token. Every write of a watched namespace looks its token up.
     tokens: AHashMap<Token, u32>,
     waiters: BTreeMap<WaiterId, Waiter>,
+    /// By the ID that the client has given its call.
+    calls: BTreeMap<u64, WaiterId>,
+    /// The keys whose QUEUE requests have changed.
+    pub(crate) changed_queues: BTreeSet<Rc<KeyName>>,
     next_number: u64,
     timers: BTreeSet<(Instant, WaiterId)>,
     rereads: BTreeSet<(u64, Rc<KeyName>)>,
@@ -110,11 +142,16 @@ impl Waiter {
     fn due(&self) -> Instant {
         self.wait_until.unwrap_or(self.deadline)
     }
+
+    fn is_queued(&self) -> bool {
+        matches!(self.kind, WatchKind::Queue { .. })
+    }
 }
 
 impl WatchedKey {
-    fn has_waiters(&self) -> bool {
-        !(self.unread.is_empty() && self.reading.is_empty() && self.idle.is_empty())
+    fn has_readers(&self) -> bool {
+        self.is_pinned
+            || !(self.unread.is_empty() && self.reading.is_empty() && self.idle.is_empty())
     }
 
     fn invalidate(&mut self, name: &Rc<KeyName>, cause: Cause, queue: &mut VecDeque<Rc<KeyName>>) {
@@ -135,19 +172,95 @@ impl WatchTable {
     pub(crate) fn insert(&mut self, connection: ConnectionKey, mut waiter: Waiter) {
         let id = (connection, self.next_number);
         self.next_number += 1;
-        let entry = self.keys.entry(waiter.name);
-        waiter.name = Rc::clone(entry.key());
-        let key = entry.or_insert_with_key(|name| {
-            self.bytes += KEY_BYTES + name.key.len();
-            *self.tokens.entry(name.token).or_default() += 1;
-            WatchedKey::default()
-        });
-        key.unread.insert(id);
-        key.invalidate(&waiter.name, Cause::Check, &mut self.queue);
+        waiter.name = self.add_key(&waiter.name);
+        let key = self.keys.get_mut(&waiter.name).expect("it was added");
+        if waiter.is_queued() {
+            key.queued.insert((waiter.since_us, id));
+            self.changed_queues.insert(Rc::clone(&waiter.name));
+        } else {
+            key.unread.insert(id);
+            key.invalidate(&waiter.name, Cause::Check, &mut self.queue);
+        }
+        self.calls.extend(waiter.kind.waiter().map(|call| (call, id)));
         self.bytes += WAITER_BYTES;
         *self.counts.entry(waiter.name.namespace).or_default() += 1;
         self.timers.insert((waiter.due(), id));
         self.waiters.insert(id, waiter);
+    }
+
+    /// Returns the name that the table shares.
+    fn add_key(&mut self, name: &Rc<KeyName>) -> Rc<KeyName> {
+        let entry = self.keys.entry(Rc::clone(name));
+        let shared = Rc::clone(entry.key());
+        entry.or_insert_with(|| {
+            self.bytes += KEY_BYTES + name.key.len();
+            *self.tokens.entry(name.token).or_default() += 1;
+            WatchedKey::default()
+        });
+        shared
+    }
+
+    /// Reads a key now, and after every change. Returns false if it was pinned already.
+    pub(crate) fn pin(&mut self, name: &Rc<KeyName>) -> bool {
+        let name = self.add_key(name);
+        let key = self.keys.get_mut(&name).expect("it was added");
+        let is_new = !std::mem::replace(&mut key.is_pinned, true);
+        if is_new {
+            key.invalidate(&name, Cause::Check, &mut self.queue);
+        }
+        is_new
+    }
+
+    pub(crate) fn read_if_pinned(&mut self, name: &Rc<KeyName>) {
+        if let Some(key) = self.keys.get_mut(name).filter(|it| it.is_pinned) {
+            key.invalidate(name, Cause::Check, &mut self.queue);
+        }
+    }
+
+    pub(crate) fn unpin(&mut self, name: &Rc<KeyName>) {
+        if let Some(key) = self.keys.get_mut(name) {
+            key.is_pinned = false;
+            self.free_if_unused(name);
+        }
+    }
+
+    /// The request of a call for this key.
+    pub(crate) fn find_call(&self, name: &KeyName, call: u64) -> Option<WaiterId> {
+        self.calls.get(&call).copied().filter(|id| *self.waiters[id].name == *name)
+    }
+
+    /// The QUEUE requests for a key, the oldest call first.
+    pub(crate) fn queued(&self, name: &KeyName) -> impl Iterator<Item = WaiterId> + use<'_> {
+        self.keys.get(name).into_iter().flat_map(|key| key.queued.iter().map(|(_, id)| *id))
+    }
+
+    /// The request to the arbiter for the first of them.
+    pub(crate) fn oldest_call(&self, name: &KeyName, now: Instant) -> Option<TurnRequest> {
+        let oldest = &self.waiters[&self.queued(name).next()?];
+        Some(TurnRequest {
+            step: TurnStep::Wait,
+            has_seen_absence: oldest.version.is_none(),
+            waiter: oldest.kind.waiter()?,
+            waited_us: since_us(now, 0).abs_diff(oldest.since_us),
+        })
+    }
+
+    /// The request that must give way to a new one of this namespace, because its own namespace has more. A watch gives
+    /// way to a lock of the same namespace too.
+    pub(crate) fn displaced_by(&self, namespace: NamespaceId, kind: WatchKind) -> Option<WaiterId> {
+        let (&fullest, &count) = self.counts.iter().max_by_key(|(_, count)| **count)?;
+        let is_fuller = count > self.counts.get(&namespace).copied().unwrap_or(0) + 1;
+        if !is_fuller && !matches!(kind, WatchKind::Queue { .. }) {
+            return None;
+        }
+        let rest =
+            self.keys.range(KeyName { namespace: fullest, token: Token::MIN, key: Vec::new() }..);
+        let mut keys =
+            rest.take_while(|(name, _)| name.namespace == fullest).take(SEARCHED_KEYS_MAX);
+        keys.find_map(|(_, key)| {
+            let youngest = key.queued.last().map(|(_, id)| id).filter(|_| is_fuller);
+            key.idle.first().or(key.reading.first()).or(key.unread.first()).or(youngest).copied()
+        })
     }
 
     /// Removes a waiter, and returns where its answer goes.
@@ -161,7 +274,15 @@ impl WatchTable {
             self.counts.remove(&waiter.name.namespace);
         }
         let key = self.keys.get_mut(&waiter.name).expect("a key outlives its waiters");
-        let was_listed = key.idle.remove(&id) || key.reading.remove(&id) || key.unread.remove(&id);
+        let was_listed = if waiter.is_queued() {
+            self.changed_queues.insert(Rc::clone(&waiter.name));
+            key.queued.remove(&(waiter.since_us, id))
+        } else {
+            key.idle.remove(&id) || key.reading.remove(&id) || key.unread.remove(&id)
+        };
+        if let Some(call) = waiter.kind.waiter().filter(|call| self.calls.get(call) == Some(&id)) {
+            self.calls.remove(&call);
+        }
         assert!(was_listed, "a waiter is in one set of its key");
         self.free_if_unused(&waiter.name);
         Origin::Connection(id.0, waiter.ticket)
@@ -175,8 +296,18 @@ impl WatchTable {
         }
     }
 
-    pub(crate) fn waiters(&self) -> impl Iterator<Item = (WaiterId, &KeyName)> {
-        self.waiters.iter().map(|(id, waiter)| (*id, &*waiter.name))
+    pub(crate) fn waiters(&self) -> impl Iterator<Item = (WaiterId, &Waiter)> {
+        self.waiters.iter().map(|(id, waiter)| (*id, waiter))
+    }
+
+    /// The namespaces that have keys here.
+    pub(crate) fn namespaces(&self) -> impl Iterator<Item = NamespaceId> {
+        let first_from = |namespace| {
+            let start = KeyName { namespace, token: Token::MIN, key: Vec::new() };
+            self.keys.range(start..).next().map(|(name, _)| name.namespace)
+        };
+        let next = move |it: &NamespaceId| first_from(NamespaceId(it.0.checked_add(1)?));
+        std::iter::successors(first_from(NamespaceId(0)), next)
     }
 
     /// The first watched key from this token on.
@@ -212,11 +343,11 @@ impl WatchTable {
             .for_each(|(name, key)| key.invalidate(name, cause, &mut self.queue));
     }
 
-    /// Lets the next read answer a waiter, whatever it finds.
-    pub(crate) fn end_wait(&mut self, id: WaiterId) {
+    /// Lets the next read answer a watch, whatever it finds. A QUEUE request expires now.
+    pub(crate) fn end_wait(&mut self, id: WaiterId, now: Instant) {
         let waiter = self.waiters.get_mut(&id).expect("it waits");
         self.timers.remove(&(waiter.due(), id));
-        waiter.wait_until = None;
+        waiter.wait_until = waiter.is_queued().then_some(now);
         self.timers.insert((waiter.due(), id));
         let key = self.keys.get_mut(&waiter.name).expect("a key outlives its waiters");
         if key.idle.remove(&id) {
@@ -233,8 +364,8 @@ impl WatchTable {
         self.timers.first().map(|(due, _)| *due).into_iter().chain(reread).min()
     }
 
-    /// Handles the timers that are due. Returns the waiters whose deadline has passed.
-    pub(crate) fn expire(&mut self, now: Instant, wall_ms: u64) -> Vec<Origin> {
+    /// Handles the timers that are due.
+    pub(crate) fn expire(&mut self, now: Instant, wall_ms: u64) -> Expired {
         while self.rereads.first().is_some_and(|(ms, _)| *ms <= wall_ms) {
             let (_, name) = self.rereads.pop_first().expect("it is due");
             let key = self.keys.get_mut(&name).expect("a key outlives its timer");
@@ -242,11 +373,12 @@ impl WatchTable {
             let cause = if key.has_local_write { Cause::Check } else { Cause::Change };
             key.invalidate(&name, cause, &mut self.queue);
         }
-        let mut late = Vec::new();
+        let mut late = Expired::default();
         while let Some(&(_, id)) = self.timers.first().filter(|(due, _)| *due <= now) {
             match self.waiters[&id].wait_until {
-                Some(_) => self.end_wait(id),
-                None => late.push(self.remove(id)),
+                _ if self.waiters[&id].is_queued() => late.queued.push(self.remove(id)),
+                Some(_) => self.end_wait(id, now),
+                None => late.unread.push(self.remove(id)),
             }
         }
         late
@@ -261,7 +393,7 @@ impl WatchTable {
             let name = self.queue.pop_front()?;
             let key = self.keys.get_mut(&name).expect("a queued key is kept");
             key.is_stale = false;
-            if !key.has_waiters() {
+            if !key.has_readers() {
                 self.free_if_unused(&name);
                 continue;
             }
@@ -281,7 +413,7 @@ impl WatchTable {
         name: &Rc<KeyName>,
         found: Option<LiveValue>,
         wall_ms: u64,
-    ) -> Vec<Origin> {
+    ) -> Answered {
         let key = self.keys.get_mut(name).expect("a key outlives its read");
         let (version, mut answered) = (found.map(|it| it.version), Vec::new());
         if std::mem::replace(&mut key.version, version) != version {
@@ -308,20 +440,28 @@ impl WatchTable {
             self.rereads.remove(&(old, Rc::clone(name)));
         }
         self.rereads.extend(reread_ms.map(|ms| (ms, Rc::clone(name))));
-        self.end_read(name, answered)
+        let has_value = |id: &mut WaiterId| {
+            let waiter = &self.waiters[id];
+            waiter.kind != WatchKind::Plain && waiter.version == version
+        };
+        let unchanged: Vec<WaiterId> = answered.extract_if(.., has_value).collect();
+        let without_value = unchanged.into_iter().map(|id| self.remove(id)).collect();
+        Answered { with_value: self.end_read(name, answered), without_value }
     }
 
-    /// A read has failed. Returns the waiters that fail with it, because they could miss a change.
-    pub(crate) fn read_failed(&mut self, name: &Rc<KeyName>) -> Vec<Origin> {
+    /// A read has failed. Returns the watches that fail with it, because they could miss a change, or `None` if the key
+    /// is read again.
+    pub(crate) fn read_failed(&mut self, name: &Rc<KeyName>) -> Option<Vec<Origin>> {
         let key = self.keys.get_mut(name).expect("a key outlives its read");
         let mut failed = Vec::new();
-        if key.read == Some(ReadRoute::FirstReplica) {
+        let is_repeated = key.read == Some(ReadRoute::FirstReplica);
+        if is_repeated {
             key.unread.append(&mut key.reading);
             (key.is_stale, key.may_be_written) = (true, false);
         } else {
             failed.extend(key.idle.iter().chain(&key.reading));
         }
-        self.end_read(name, failed)
+        Some(self.end_read(name, failed)).filter(|_| !is_repeated)
     }
 
     fn end_read(&mut self, name: &Rc<KeyName>, answered: Vec<WaiterId>) -> Vec<Origin> {
@@ -335,7 +475,7 @@ impl WatchTable {
 
     fn free_if_unused(&mut self, name: &Rc<KeyName>) {
         let key = &self.keys[name];
-        if key.has_waiters() || key.is_stale || key.read.is_some() {
+        if key.has_readers() || !key.queued.is_empty() || key.is_stale || key.read.is_some() {
             return;
         }
         if let Some(ms) = key.reread_ms {
@@ -349,4 +489,9 @@ impl WatchTable {
             self.tokens.remove(&name.token);
         }
     }
+}
+
+/// When a call began to wait, in microseconds of the shard's monotonic clock, which may have started later.
+pub(crate) fn since_us(now: Instant, waited_us: u64) -> i64 {
+    (now.0 / 1000).cast_signed().saturating_sub_unsigned(waited_us)
 }

@@ -16,13 +16,14 @@ use annulus_net::wire::changes::Exceptions;
 
 use super::horizon;
 use crate::context::Context;
+use crate::health::abilities::PRESENT;
 use crate::timeouts::SILENT_MS;
 
 /// The members that hold back the watermark because they are down or promise nothing; none if a cursor cannot name them
 /// all.
 pub(super) fn nodes<D: Disk, R: Runtime>(cx: &Context<D, R>, tracking: &Tracking) -> Vec<NodeId> {
     let stopped = tracking.handover().map(|handover| handover.node);
-    let is_down = |node| !cx.network.peers.is_linked(node) && Some(node) != stopped;
+    let is_down = |node| !cx.can(node, PRESENT, None) && Some(node) != stopped;
     let oldest = horizon(cx.store.clock_last(), SILENT_MS);
     let late = tracking.promises().filter(|(node, promise)| *promise < oldest || is_down(*node));
     let mut missing: BTreeSet<NodeId> = late.map(|(node, _)| node).collect();

@@ -18,7 +18,7 @@ use futures_channel::oneshot;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 
 use super::history::Witness;
-use super::{missing, refusal, refuse};
+use super::{majority, missing, refusal, refuse};
 use crate::Replication;
 use crate::commands::error::AdminError;
 use crate::context::Context;
@@ -26,6 +26,7 @@ use crate::context::done::{Done, ServiceResult};
 use crate::delivery::answer::Origin;
 use crate::delivery::reply::empty_page;
 use crate::forward::{ForwardRequest, PendingReply, Route};
+use crate::health::abilities::PRESENT;
 use crate::requests::feed::FeedResult;
 use crate::requests::feed::poll::{Poll, PollStep};
 
@@ -43,6 +44,10 @@ pub(super) fn request_clocks<D: Disk, R: Runtime>(
     let tracking = &replication.replica.tracking;
     let allows_missing = poll.request.exceptions().is_some();
     let mut skipped = if allows_missing { missing::nodes(cx, tracking) } else { Vec::new() };
+    if majority::is_requested(cx, &poll.request) {
+        // A node that has crashed and runs again is needed for a majority.
+        skipped.retain(|node| *node != cx.network.topology.own() && !cx.can(*node, PRESENT, None));
+    }
     poll.left_out = skipped.iter().map(|node| node.0).collect();
     let handover = tracking.handover().filter(|it| !skipped.contains(&it.node));
     skipped.extend(handover.map(|it| it.node));

@@ -1,4 +1,4 @@
-//! The requests that linearizable feeds and watches send to other shards. They travel as forwarded requests with the
+//! The requests that linearizable feeds, watches and locks send to other shards. They travel as forwarded requests with the
 //! opcode [`FEED_QUERY`]. The body begins with the kind (1) and the namespace (4).
 //!
 //! | kind     | further fields                                               | reply                                      |
@@ -6,8 +6,11 @@
 //! | 1 votes  | topology generation 4; for each record: token 8, ballot 20, key | one [`Vote`] for each record            |
 //! | 2 repair | token 8, ballot 20, key                                      | a page with the chosen record, if any      |
 //! | 3 tokens | ring 8, offset 8, longest wait in milliseconds 4             | ring 8, offset 8, [`Extent`] 1, tokens     |
+//! | 4 clock  | topology generation 4                                        | the shard's clock 8, if it votes           |
+//! | 5 turn   | token 8, key, [`TurnStep`] 1, absent 1, waiter 8, waited 8   | [`TurnReply`] 1                            |
 //!
-//! Invariant: only the shard that a query is sent to answers it. No node is sent one before format version 5.
+//! Invariant: only the shard that a query is sent to answers it. No node is sent one before format version 5, or the
+//! kinds 4 and 5 before format version 6.
 
 use annulus_cluster::linearizable::Version;
 use annulus_cluster::message::FORWARD_HOPS_MAX;
@@ -30,6 +33,8 @@ pub(super) const VOTES_MAX: usize = 256;
 const VOTES: u8 = 1;
 const REPAIR: u8 = 2;
 const TOKENS: u8 = 3;
+const CLOCK: u8 = 4;
+const TURN: u8 = 5;
 
 /// A request about a linearizable namespace.
 #[derive(Debug, PartialEq, Eq)]
@@ -40,6 +45,47 @@ pub(crate) enum FeedQuery {
     Repair(RecordId),
     /// The tokens of the records that the replica has stored since a position.
     Tokens { after: KeyRingPosition, wait_ms: u32 },
+    /// The shard's clock, which an announcement will soon have passed.
+    Clock { generation: u32 },
+    /// A turn at a lock, from its arbiter.
+    Turn { token: Token, key: Vec<u8>, request: TurnRequest },
+}
+
+/// What a shard requests for the call that has waited longest for a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TurnRequest {
+    pub(crate) step: TurnStep,
+    /// The call has just found the key absent.
+    pub(crate) has_seen_absence: bool,
+    pub(crate) waiter: u64,
+    pub(crate) waited_us: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TurnStep {
+    /// A turn if no other call wants one. The arbiter replies at once.
+    Probe = 0,
+    Wait = 1,
+    Leave = 2,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TurnReply {
+    NoTurn = 0,
+    Turn = 1,
+    /// A call has not used its turn, so all must show that they still wait.
+    RollCall = 2,
+    /// The arbiter cannot serve the lock.
+    Failed = 3,
+}
+
+/// A [`FeedQuery::Turn`] that has arrived. The native port answers it, because it reads the watched keys.
+pub(crate) struct TurnQuery {
+    pub(crate) namespace: NamespaceId,
+    pub(crate) token: Token,
+    pub(crate) key: Vec<u8>,
+    pub(crate) request: TurnRequest,
+    pub(crate) origin: Origin,
 }
 
 /// A key, and the ballot of one of its records.
@@ -119,6 +165,18 @@ impl FeedQuery {
                 out.put_u32(*wait_ms);
                 TOKENS
             }
+            FeedQuery::Clock { generation } => {
+                out.put_u32(*generation);
+                CLOCK
+            }
+            FeedQuery::Turn { token, key, request } => {
+                out.put_u64(token.0);
+                out.put_short(key);
+                out.put(&[request.step as u8, request.has_seen_absence.into()]);
+                out.put_u64(request.waiter);
+                out.put_u64(request.waited_us);
+                TURN
+            }
         };
         out
     }
@@ -142,6 +200,12 @@ impl FeedQuery {
                 let after = KeyRingPosition::new(reader.u64()?, reader.u64()?);
                 FeedQuery::Tokens { after, wait_ms: reader.u32()? }
             }
+            CLOCK => FeedQuery::Clock { generation: reader.u32()? },
+            TURN => {
+                let token = Token(reader.u64()?);
+                let key = decode_key(&mut reader, namespace, token, hash_seed)?;
+                FeedQuery::Turn { token, key, request: TurnRequest::decode(&mut reader)? }
+            }
             _ => return Err(Malformed("unknown kind of feed query")),
         };
         reader.finish()?;
@@ -162,13 +226,42 @@ impl RecordId {
         hash_seed: u64,
     ) -> Result<RecordId, Malformed> {
         let (token, stored) = (Token(reader.u64()?), fields::Version::decode(reader)?);
-        let key = reader.short_bytes()?;
-        if !(1..=limits::KEY_SIZE_MAX).contains(&key.len())
-            || !token.is_of(namespace, key, hash_seed)
-        {
-            return Err(Malformed("invalid key or token"));
-        }
-        Ok(RecordId { token, stored: (stored.timestamp, stored.dot), key: key.to_vec() })
+        let key = decode_key(reader, namespace, token, hash_seed)?;
+        Ok(RecordId { token, stored: (stored.timestamp, stored.dot), key })
+    }
+}
+
+fn decode_key(
+    reader: &mut Reader<'_>,
+    namespace: NamespaceId,
+    token: Token,
+    hash_seed: u64,
+) -> Result<Vec<u8>, Malformed> {
+    let key = reader.short_bytes()?;
+    if !(1..=limits::KEY_SIZE_MAX).contains(&key.len()) || !token.is_of(namespace, key, hash_seed) {
+        return Err(Malformed("invalid key or token"));
+    }
+    Ok(key.to_vec())
+}
+
+impl TurnRequest {
+    pub(crate) fn leave(waiter: u64) -> TurnRequest {
+        TurnRequest { step: TurnStep::Leave, has_seen_absence: false, waiter, waited_us: 0 }
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<TurnRequest, Malformed> {
+        let steps = [TurnStep::Probe, TurnStep::Wait, TurnStep::Leave];
+        let step =
+            *steps.get(usize::from(reader.u8()?)).ok_or(Malformed("unknown step of a turn"))?;
+        let has_seen_absence = reader.u8()? != 0;
+        Ok(TurnRequest { step, has_seen_absence, waiter: reader.u64()?, waited_us: reader.u64()? })
+    }
+}
+
+impl TurnReply {
+    pub(crate) fn decode(body: &[u8]) -> Option<TurnReply> {
+        let all = [TurnReply::NoTurn, TurnReply::Turn, TurnReply::RollCall, TurnReply::Failed];
+        all.into_iter().find(|it| body == [*it as u8])
     }
 }
 
@@ -212,7 +305,12 @@ mod tests {
     #[test]
     fn queries_round_trip_and_cut_ones_are_refused() {
         let tokens = FeedQuery::Tokens { after: KeyRingPosition::new(1, 2), wait_ms: 3 };
-        for query in [votes(VOTES_MAX), FeedQuery::Repair(record()), tokens] {
+        let RecordId { token, key, .. } = record();
+        let request =
+            TurnRequest { step: TurnStep::Wait, has_seen_absence: true, waiter: 4, waited_us: 5 };
+        let (clock, turn) =
+            (FeedQuery::Clock { generation: 7 }, FeedQuery::Turn { token, key, request });
+        for query in [votes(VOTES_MAX), FeedQuery::Repair(record()), tokens, clock, turn] {
             let body = query.encode(NAMESPACE);
             assert!(FeedQuery::decode(&body[..body.len() - 1], 3).is_err());
             assert_eq!(FeedQuery::decode(&body, 3), Ok((NAMESPACE, query)));

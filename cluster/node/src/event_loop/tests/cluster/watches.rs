@@ -12,16 +12,16 @@ use crate::commands::UserAdd;
 use crate::metadata::secret::ClusterSecret;
 use crate::metadata::users::{Rights, SecretHash};
 
-const REGISTERS: NamespaceId = NamespaceId(8);
+pub(super) const REGISTERS: NamespaceId = NamespaceId(8);
 const CONNECTION: ConnectionKey = ConnectionKey(1);
 /// A few round trips, and far less than the interval of polls.
-const PROMPT_MS: u64 = 15;
+pub(super) const PROMPT_MS: u64 = 15;
 
 /// The status of a reply, and the version of its value.
 type Reply = (Status, Option<Version>);
 
 /// A connection to one node.
-struct Watcher {
+pub(super) struct Watcher {
     index: usize,
     wire: ClientConnection,
     namespace: NamespaceId,
@@ -29,7 +29,7 @@ struct Watcher {
 }
 
 impl Watcher {
-    fn at(cluster: &mut Cluster, node: u32) -> Watcher {
+    pub(super) fn at(cluster: &mut Cluster, node: u32) -> Watcher {
         Watcher::log_in(cluster, node, &[])
     }
 
@@ -50,13 +50,25 @@ impl Watcher {
     }
 
     fn watch(&mut self, cluster: &mut Cluster, key: &str, version: Option<Version>) {
+        self.send(cluster, key, version, WatchKind::Plain);
+    }
+
+    /// Returns the ID of the request.
+    pub(super) fn send(
+        &mut self,
+        cluster: &mut Cluster,
+        key: &str,
+        version: Option<Version>,
+        kind: WatchKind,
+    ) -> u32 {
         let (namespace, key, wait_ms) = (self.namespace, key.as_bytes(), self.wait_ms);
         let (token, flags) = (Token::of(namespace, key, 3), OperationFlags::default());
-        let body = Watch { token, namespace, key, flags, version, wait_ms, kind: WatchKind::Plain }
-            .to_vec();
+        let body = Watch { token, namespace, key, flags, version, wait_ms, kind }.to_vec();
         let (deadline, mut bytes) = (Instant(31_000 * MS), Vec::new());
-        self.wire.send(Instant(0), deadline, 0, &Outgoing::Changes(&body), &mut bytes).unwrap();
+        let id =
+            self.wire.send(Instant(0), deadline, 0, &Outgoing::Changes(&body), &mut bytes).unwrap();
         self.deliver(cluster, &bytes);
+        id
     }
 
     /// Begins a watch that must wait.
@@ -68,13 +80,21 @@ impl Watcher {
     /// The replies after this time.
     fn replies(&mut self, cluster: &mut Cluster, millis: u64) -> Vec<Reply> {
         cluster.run(millis * MS);
+        let reply = |(_, status, body): (u32, Status, Vec<u8>)| {
+            let version = || response::ReadReply::decode(&body).unwrap().values[0].version;
+            (status, (status == Status::OK).then(version))
+        };
+        self.bodies(cluster).into_iter().map(reply).collect()
+    }
+
+    /// The replies that have arrived, with the IDs of their requests.
+    pub(super) fn bodies(&mut self, cluster: &mut Cluster) -> Vec<(u32, Status, Vec<u8>)> {
         let bytes =
             std::mem::take(cluster.nodes[self.index].outputs.0.entry(CONNECTION).or_default());
         let mut replies = Vec::new();
         let mut visit = |event: Event<'_>| {
             if let Event::Reply(reply) = event {
-                let version = || response::ReadReply::decode(reply.body).unwrap().values[0].version;
-                replies.push((reply.status, (reply.status == Status::OK).then(version)));
+                replies.push((reply.id, reply.status, reply.body.to_vec()));
             }
         };
         self.wire.receive(&bytes, &mut visit).unwrap();
@@ -82,7 +102,7 @@ impl Watcher {
     }
 }
 
-fn put(cluster: &mut Cluster, at: u32, key: &str, ttl: Ttl) -> Option<Version> {
+pub(super) fn put(cluster: &mut Cluster, at: u32, key: &str, ttl: Ttl) -> Option<Version> {
     let Operation::Put(put) = put_of(REGISTERS.0, key, OperationFlags::default()) else {
         unreachable!("it is a put")
     };
@@ -98,7 +118,7 @@ pub(super) fn change_schema(cluster: &mut Cluster, change: impl FnOnce(&mut Sche
     cluster.turn();
 }
 
-fn gets(cluster: &Cluster) -> u64 {
+pub(super) fn gets(cluster: &Cluster) -> u64 {
     cluster.nodes.iter().map(|node| node.server.cx.metrics.borrow().counters.gets).sum()
 }
 
@@ -241,6 +261,8 @@ fn watch_requires_the_read_permission_until_it_is_answered() {
             .unwrap();
     });
     let mut watcher = Watcher::log_in(cluster, 1, &login.credential());
+    watcher.send(cluster, "k", None, WatchKind::Queue { waiter: 1, waited_us: 0 });
+    assert_eq!(watcher.replies(cluster, 0), [(Status::DENIED, None)], "a lock needs `write` too");
     watcher.wait(cluster, "k", None);
     change_schema(cluster, |it| it.set_user_rights("app", Rights::default()).unwrap());
     assert_eq!(watcher.replies(cluster, 0), [(Status::DENIED, None)]);
@@ -292,4 +314,42 @@ fn watch_with_the_id_from_before_a_truncation_finds_later_writes() {
     let id = cluster.nodes[0].server.cx.schema.current_id(REGISTERS);
     assert_eq!(cluster.put(2, id.0, "k", OperationFlags::default()).0, Status::OK);
     assert!(matches!(watcher.replies(cluster, PROMPT_MS)[..], [(Status::OK, _)]));
+}
+
+#[test]
+fn unchanged_reply_omits_the_value_and_a_cancelled_watch_ends_at_once() {
+    let cluster = &mut with_namespace(finalized(3));
+    let (mut watcher, version) = (Watcher::at(cluster, 1), put(cluster, 1, "k", Ttl::Never));
+    watcher.wait_ms = 100;
+    let sizes = [(None, 1), (version, 2)].map(|(version, waiter)| {
+        watcher.send(cluster, "k", version, WatchKind::Change { waiter });
+        cluster.run(150 * MS);
+        response::ReadReply::decode(&watcher.bodies(cluster)[0].2).unwrap().values[0].value.len()
+    });
+    assert!(sizes[0] > 0 && sizes[1] == 0, "{sizes:?}");
+    watcher.send(cluster, "k", version, WatchKind::Change { waiter: 3 });
+    watcher.send(cluster, "k", None, WatchKind::Cancel { waiter: 3 });
+    cluster.run(2 * MS);
+    let statuses: Vec<Status> = watcher.bodies(cluster).iter().map(|it| it.1).collect();
+    assert_eq!((statuses, waiting(cluster)), (vec![Status::OK, Status::EXPIRED], 0));
+}
+
+#[test]
+fn full_table_is_shared_among_namespaces_and_has_room_for_locks() {
+    let cluster = &mut with_namespace(finalized(1));
+    let settings = Settings { mode: Some(namespaces::Mode::Linearizable), ..Settings::default() };
+    let other = cluster.create(1, "other", settings).1["id"].as_u64().unwrap();
+    let (mut watcher, version) = (Watcher::at(cluster, 1), put(cluster, 1, "lock", Ttl::Never));
+    for namespace in [REGISTERS, NamespaceId(other.try_into().unwrap())] {
+        watcher.namespace = namespace;
+        (0..150).for_each(|it| watcher.watch(cluster, &format!("{it:04000}"), None));
+        assert!(watcher.replies(cluster, 50).iter().all(|it| it.0 == Status::BUSY));
+    }
+    let rows = cluster.nodes[0].server.namespaces();
+    let counts: Vec<u64> = rows.iter().map(|it| it.watches).filter(|it| *it > 0).collect();
+    assert!(counts[0] > 30 && counts[0].abs_diff(counts[1]) <= 2, "{counts:?}");
+    watcher.namespace = REGISTERS;
+    let id = watcher.send(cluster, "lock", version, WatchKind::Queue { waiter: 1, waited_us: 0 });
+    cluster.run(50 * MS);
+    assert!(watcher.bodies(cluster).iter().all(|it| it.0 != id));
 }

@@ -260,11 +260,10 @@ impl Namespace {
             return Ok(None);
         }
         let token = self.identity.order_key(key);
-        let turn = client.turn(token, intent, deadline).await?;
         if self.order == Order::Hold {
-            return Ok(Some(turn));
+            return client.turn(token, intent, deadline).await.map(Some);
         }
-        drop(turn);
+        client.wait_for_own(KeyUse { token, intent }, deadline).await?;
         // The server would run these one at a time too, and remembers only a few concurrent writers of a key.
         match intent == Intent::Write && self.mode() == Mode::Linearizable {
             true => client.turn(Token(token.0 ^ 2), intent, deadline).await.map(Some),
@@ -354,7 +353,13 @@ impl Namespace {
         let repeats_a_key = keys.len() < operations.len();
         let _turn = match self.order {
             Order::Skip => None,
-            order => client.turn_of_all(keys, deadline).await?.filter(|_| order == Order::Hold),
+            Order::Hold => client.turn_of_all(keys, deadline).await?,
+            Order::Wait => {
+                for key in keys {
+                    client.wait_for_own(key, deadline).await?;
+                }
+                None
+            }
         };
         self.connect_after_fork(client, deadline).await?;
         let mut follower = Follower::new(&self.identity, client, deadline);

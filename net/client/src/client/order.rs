@@ -3,7 +3,7 @@
 //! A server keeps the order of one connection. But a client has several, opens new ones while
 //! requests are in flight, and resends what a busy server has refused: the write that was started
 //! first could be applied last. So an operation waits here for earlier ones on its key, unless all
-//! of them are reads.
+//! of them are reads. A blocking call waits only for those that its own thread has started.
 //!
 //! Invariant: an operation is woken when those before it have ended, and never waits beyond their
 //! deadlines, so that a future that is no longer polled does not block others forever. Entering and leaving
@@ -31,7 +31,8 @@ use super::types::{Error, Result};
 pub(super) enum Order {
     /// They wait for earlier operations, and hold later ones back.
     Hold,
-    /// They only wait. Their callers are blocked, so any later operation is another caller's.
+    /// They only wait, and only for their own thread's operations. Their callers are blocked, so any later operation is
+    /// another caller's.
     Wait,
     Skip,
 }
@@ -55,6 +56,8 @@ struct Entry {
     id: u64,
     is_read: bool,
     deadline: Instant,
+    /// The [`current_thread`] that has started it.
+    thread: usize,
     wake: Option<oneshot::Sender<()>>,
 }
 
@@ -66,7 +69,18 @@ struct Queue {
     writes: BTreeSet<u64>,
 }
 
+/// Identifies the calling thread among the living ones.
+fn current_thread() -> usize {
+    thread_local!(static MARK: u8 = const { 0 });
+    MARK.with(|mark| std::ptr::from_ref(mark).addr())
+}
+
 impl Entry {
+    fn new(id: u64, intent: Intent, deadline: Instant) -> Entry {
+        let (is_read, thread) = (intent == Intent::Read, current_thread());
+        Entry { id, is_read, deadline, thread, wake: None }
+    }
+
     fn wake(&mut self) {
         // Its future may have been dropped.
         let _ = self.wake.take().map(|wake| wake.send(()));
@@ -134,10 +148,11 @@ impl KeyOrder {
     /// With the ID of an operation that has left, a write enters ahead of the later ones that still wait.
     fn enter_as(&self, id: Option<u64>, keys: &[KeyUse], deadline: Instant) -> u64 {
         let mut state = self.lock();
-        state.next_id += 1;
+        // The odd IDs are left for `enter_behind_own`.
+        state.next_id += 2;
         let id = id.unwrap_or(state.next_id);
         for &KeyUse { token, intent } in keys {
-            let entry = Entry { id, is_read: intent == Intent::Read, deadline, wake: None };
+            let entry = Entry::new(id, intent, deadline);
             match state.queues.get_mut(&token) {
                 Some(queue) => queue.push(entry),
                 None => {
@@ -149,6 +164,18 @@ impl KeyOrder {
             }
         }
         id
+    }
+
+    /// Enters directly behind the last conflicting operation of the calling thread, if there is one.
+    fn enter_behind_own(&self, KeyUse { token, intent }: KeyUse, deadline: Instant) -> Option<u64> {
+        let mut state = self.lock();
+        let (queue, thread) = (state.queues.get_mut(&token)?, current_thread());
+        let mut entries = std::iter::once(&queue.first).chain(queue.others.values());
+        let own =
+            entries.rfind(|it| it.thread == thread && (intent == Intent::Write || !it.is_read));
+        let id = own?.id + 1;
+        queue.push(Entry::new(id, intent, deadline));
+        Some(id)
     }
 
     /// A wait for earlier operations on the key, and when to stop waiting; `None`: there are none.
@@ -219,6 +246,17 @@ impl Client {
         let turn = self.enter_queue(token, intent, None, deadline);
         self.wait_for_turn(&turn, deadline).await?;
         Ok(turn)
+    }
+
+    /// Waits for the earlier operations on a key that the calling thread has started.
+    ///
+    /// # Errors
+    /// As [`Client::turn`].
+    pub(super) async fn wait_for_own(&self, key: KeyUse, deadline: Instant) -> Result<()> {
+        let Some(id) = self.pool.order.enter_behind_own(key, deadline) else { return Ok(()) };
+        let (order, process) = (Arc::clone(&self.pool.order), self.pool.process);
+        let turn = OrderGuard { order, process, id, first: key.token, others: Vec::new() };
+        self.wait_for_turn(&turn, deadline).await
     }
 
     /// The turn of a write, if there is no need to wait for it.

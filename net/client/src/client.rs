@@ -23,6 +23,7 @@ mod cursor;
 mod dialer;
 mod dns;
 mod exit;
+mod features;
 mod fork;
 mod handshake;
 mod health;
@@ -31,6 +32,7 @@ mod items;
 mod latch;
 mod link;
 mod lock;
+mod lock_pool;
 mod login;
 mod map;
 mod metrics;
@@ -62,6 +64,7 @@ mod turns;
 mod types;
 mod update;
 mod update_lines;
+mod waiter;
 mod watch;
 mod workers;
 
@@ -183,10 +186,15 @@ impl Client {
     /// At the limit, a new connection replaces one that has been idle for 10 s. A conditional write that needs its
     /// replica replaces any. With more nodes than the limit, the client connects in advance to at most 16 local and
     /// 16 remote nodes. It can briefly exceed the limit by about ten connections, to fetch metadata or change its login.
+    ///
+    /// Locks use further connections: as many as the limit, but at most 32.
     pub fn set_connections_max(&self, count: usize) {
         // A client that is closed, or cannot be used after a fork, opens no connections.
         if let Ok(client) = self.local() {
             client.pool.set_connections_max(count);
+            if let Some(locks) = client.pool.existing_lock_client() {
+                locks.pool.set_connections_max(count.min(lock_pool::LOCK_CONNECTIONS_MAX));
+            }
         }
     }
 
@@ -203,11 +211,15 @@ impl Client {
 
     /// Closes the connections of this client, its clones and its namespaces. Operations in flight
     /// keep their connections until they end; later operations fail with [`Error::Unreachable`], as do watches.
-    /// Locks are lost, and expire.
+    /// Locks are lost at once. The call then releases those of this process, for at most one
+    /// [timeout](ClientOptions::timeout).
     ///
     /// Dropping the last of these handles closes the connections too.
     pub async fn close(&self) {
-        let closing: Vec<_> = self.owner.pools().flat_map(Pool::close).collect();
+        let mut closing: Vec<_> = self.owner.pools().flat_map(Pool::close).collect();
+        if let Some(own) = self.owner.pools().find(|pool| pool.process.is_current()) {
+            closing.extend(own.close_locks().await);
+        }
         for socket in closing {
             let _ = socket.await;
         }

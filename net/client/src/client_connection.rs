@@ -14,7 +14,7 @@ use annulus_wire::deadline::{self, ClockReport, RemoteClock};
 use annulus_wire::decoder::FrameDecoder;
 use annulus_wire::frame::{EVENT, FRAME_BODY_MAX, FrameError, FrameHeader, Opcode, REPLY, flag};
 use annulus_wire::hello::{
-    FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_HEDGED, FEATURE_NO_CONTEXT, FEATURE_ONCE,
+    FEATURE_COORDINATION, FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_HEDGED, FEATURE_NO_CONTEXT,
     FEATURE_SHARES, Hello, Welcome,
 };
 use annulus_wire::internal::Watch;
@@ -30,6 +30,9 @@ use crate::shares::{Share, Shares};
 const WELCOME_SIZE_MAX: usize = 16 << 20;
 /// Replies may be larger than values by siblings, versions, contexts.
 const REPLY_SIZE_MAX: usize = 64 << 20;
+
+/// The features that a node begins to offer when its cluster is finalized.
+const LATE_FEATURES: u64 = FEATURE_HEDGE | FEATURE_HEDGED | FEATURE_COORDINATION;
 
 /// Something received from the server.
 #[derive(Debug)]
@@ -431,9 +434,9 @@ impl ClientConnection {
         self.pending.contains_key(&id)
     }
 
-    /// Whether writes may have the flags of hedging, which use the field of idempotency keys.
-    pub(crate) fn is_hedging(&self) -> bool {
-        self.features & FEATURE_HEDGE != 0 && self.features & FEATURE_ONCE != 0
+    /// The features that both ends support, including those of later HELLOs.
+    pub(crate) fn features(&self) -> u64 {
+        self.features
     }
 
     /// The field of the server's first reply to HELLO; 0 if that lacks the field.
@@ -577,10 +580,8 @@ impl ClientConnection {
             visit(Event::Welcome(welcome));
             return Ok(());
         }
-        if pending.opcode == Opcode::Hello.request() && !self.is_hedging() {
-            // A node begins to offer these features when its cluster is finalized.
-            let offered = Welcome::decode(body).map_or(0, |it| it.features);
-            self.features |= offered & (FEATURE_HEDGE | FEATURE_HEDGED);
+        if pending.opcode == Opcode::Hello.request() && !self.features & LATE_FEATURES != 0 {
+            self.features |= Welcome::decode(body).map_or(0, |it| it.features) & LATE_FEATURES;
         }
         visit(Event::Reply(Reply { id, status, hot: header.flags & flag::HOT != 0, body }));
         Ok(())

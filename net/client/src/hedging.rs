@@ -23,6 +23,7 @@ use annulus_wire::status::Status;
 
 pub use call::{Call, Destination, Plan, Step};
 pub use entry::Subject;
+pub(crate) use retry::split_mix;
 pub use retry::{Cost, NoRetry, Pause, Retry, RetryWindow};
 
 const MS: u64 = 1_000_000;

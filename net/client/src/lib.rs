@@ -130,6 +130,7 @@ mod client;
 pub mod client_connection;
 mod compat;
 mod hedging;
+mod lease;
 mod shares;
 #[cfg_attr(doc, doc(hidden))]
 pub mod tls;
@@ -162,6 +163,7 @@ pub mod internal {
         Answer, Call, Connection, Cost, Destination, HedgeOptions, Hedger, NoRetry, Pause, Plan,
         Retry, RetryWindow, Route, Step, Subject, replica_set,
     };
+    pub use crate::lease::{Action, Clocks, Lease, LeaseOptions, Outcome};
 }
 
 /// Compiles the examples of the Rust guide.

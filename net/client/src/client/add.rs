@@ -1,6 +1,7 @@
 //! Atomic increments of linearizable keys.
 //!
-//! Invariant: an increment that may have been applied is never sent again, because a key remembers no sums.
+//! Invariant: an increment that may have been applied is sent again only with its idempotency key, which requires the
+//! feature `COORDINATION`.
 
 use annulus_wire::fields::Condition;
 use annulus_wire::response::WriteInfo;
@@ -11,7 +12,7 @@ use super::{BlockingNamespace, Namespace, block_on};
 
 impl Namespace {
     /// Adds `delta` to the integer in a linearizable key, and returns the sum. An absent key counts as 0. The value is
-    /// stored as decimal text.
+    /// stored as decimal text. From format version 6, the call is retried and hedged like a put.
     ///
     /// # Errors
     /// [`Error::Refused`] with `NOT_INTEGER` or `OVERFLOW`, which change nothing. After [`Error::MayBeApplied`],

@@ -26,6 +26,7 @@ use annulus_wire::request::Outgoing;
 use annulus_wire::status::Status;
 use futures_channel::oneshot;
 
+use super::features::LateFeatures;
 use super::fork::Process;
 use super::handshake::Opened;
 use super::reactor::{Next, Reactor, Readiness, Registration, Served};
@@ -99,8 +100,7 @@ struct Shared {
     output: Mutex<Output>,
     /// Neither lost nor closing. Written under the lock of `state`.
     is_usable: AtomicBool,
-    /// Some HELLO has negotiated `HEDGE`.
-    is_hedging: AtomicBool,
+    late_features: LateFeatures,
     /// Since when the socket has accepted nothing.
     full_since: AtomicU64,
     registration: Registration,
@@ -218,7 +218,7 @@ impl Shared {
             Event::Welcome(_) | Event::TimedOut { .. } => {}
         });
         guard.connection.note_arrival(|| now);
-        self.is_hedging.store(guard.connection.is_hedging(), Ordering::Relaxed);
+        self.late_features.add(guard.connection.features());
         if !guard.waiting.is_empty() {
             guard.wake_waiting(now);
         }
@@ -410,7 +410,7 @@ impl Link {
         let shared = Arc::new(Shared {
             stream,
             is_usable: AtomicBool::new(!connection.is_closing()),
-            is_hedging: AtomicBool::new(connection.is_hedging()),
+            late_features: LateFeatures::of(connection.features()),
             state: Mutex::new(State {
                 connection,
                 out: Vec::new(),
@@ -502,7 +502,15 @@ impl Link {
     }
 
     pub(super) fn is_hedging(&self) -> bool {
-        self.shared.is_hedging.load(Ordering::Relaxed)
+        self.shared.late_features.is_hedging()
+    }
+
+    pub(super) fn is_coordinating(&self) -> bool {
+        self.shared.late_features.is_coordinating()
+    }
+
+    pub(super) fn lacks_any_of(&self, features: &LateFeatures) -> bool {
+        self.shared.late_features.lacks_any_of(features)
     }
 
     /// Whether to request a missing feature again. If so, the request counts as sent.

@@ -1,6 +1,6 @@
-//! Distributed locks: what an application sees. `claim.rs` contains the algorithm, which all drivers share.
+//! Distributed locks: what an application sees. `lease.rs` contains the algorithm, and `claim.rs` runs it.
 //!
-//! Invariant: a lock that is dropped, also in the middle of its acquisition, is no longer renewed.
+//! Invariant: a lock that is dropped, also in the middle of its acquisition, is no longer renewed, and is released.
 
 mod claim;
 
@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::claim::Claim;
-use super::persistent::NEVER;
 use super::types::{Error, Result};
 use super::{BlockingNamespace, Namespace, block_on};
 
@@ -67,19 +66,19 @@ pub struct BlockingLock(Lock);
 
 impl Namespace {
     /// Waits until a linearizable key is absent, and acquires it as a lock. Locks of all drivers exclude each other. They
-    /// are not reentrant, and waiters are not served in order.
+    /// are not reentrant. From format version 6, waiters are served in order.
+    ///
+    /// Dropping the future gives up. If the call has written the key, the client deletes it in the background.
     ///
     /// # Errors
     /// [`Error::ConditionFailed`] if the lock is still taken after [`LockOptions::wait`]. Temporary errors are retried
     /// until then.
     pub async fn lock(&self, key: &[u8], options: &LockOptions) -> Result<Lock> {
         let client = self.client.local()?;
-        let limit = options.wait.map_or(NEVER, |wait| client.deadline(Some(wait)));
-        let claim = Arc::new(Claim::new(self, &client, key, options)?);
-        let mut lock = Lock { claim: Arc::clone(&claim), token: 0 };
-        lock.token = client.while_open(claim.acquire(limit)).await?;
-        let renewing = client.pool.background.spawn(async move { claim.keep().await });
-        renewing.map_err(|error| Error::Unreachable { what: error.to_string() })?;
+        let (claim, acquired) = Claim::start(self, &client, key, options)?;
+        let mut lock = Lock { claim, token: 0 };
+        let acquired = async { acquired.await.unwrap_or_else(|_| Err(Error::closed())) };
+        lock.token = client.while_open(acquired).await?;
         Ok(lock)
     }
 }
@@ -102,10 +101,11 @@ impl Lock {
         self.token
     }
 
-    /// Whether the lock is still held. If renewals fail, this becomes false before the key expires, and stays false.
+    /// Whether the lock is still held. If renewals fail or the host is suspended, this becomes false before the key
+    /// expires, and stays false.
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.claim.held_until().is_some()
+        self.claim.held_nanos() > 0
     }
 
     /// Completes when the lock is lost or released, or its client is closed.
@@ -120,23 +120,19 @@ impl Lock {
         async move { claim.wait_for_loss(limit).await }
     }
 
-    /// Releases the lock. It is no error if the lock was lost or released before.
+    /// Releases the lock. It is no error if the lock was lost or released before. The call does not wait beyond the
+    /// expiry of the key.
     ///
     /// # Errors
-    /// The key could not be deleted. It is no longer renewed, so it expires.
+    /// The key could not be deleted. The client keeps trying in the background until the key expires.
     pub async fn release(&self) -> Result<()> {
-        if self.claim.end() { self.claim.remove().await } else { Ok(()) }
+        self.claim.release().await
     }
 }
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        if self.claim.end() {
-            let claim = Arc::clone(&self.claim);
-            // After an error, the key expires.
-            let _ =
-                self.claim.client().pool.background.spawn(async move { _ = claim.remove().await });
-        }
+        self.claim.end();
     }
 }
 

@@ -77,7 +77,7 @@ impl Client {
         let now = pool.timer.clock.now();
         // Locked first, so that no attempt begins or ends between the change and its consequences.
         let mut state = pool.lock();
-        let is_new = pool.change_login(login);
+        let is_new = pool.change_login(login.clone());
         if is_new.map_err(|error| Error::Unreachable { what: error.to_string() })? {
             pool.forget_failures(&mut state, now);
         }
@@ -85,7 +85,7 @@ impl Client {
         pool.renew_connection(&mut state);
         drop(state);
         pool.continue_introduction(now);
-        Ok(())
+        pool.existing_lock_client().map_or(Ok(()), |client| client.set_login(login))
     }
 }
 

@@ -149,7 +149,7 @@ impl Pool {
                 return None;
             }
             let link = self.link_for(state, replica, Detour::AnyNode, now).ok()?;
-            self.negotiate_hedging(&link, now);
+            self.negotiate_features(&link, now);
             Some((
                 Route {
                     is_avoided: node_state == NodeState::Held,
@@ -161,11 +161,10 @@ impl Pool {
         map.replicas(token).iter().filter_map(route).unzip()
     }
 
-    /// Whether a connection has the feature `HEDGE`. One that is older than the feature requests it again.
-    pub(super) fn negotiate_hedging(&self, link: &Link, now: Instant) -> bool {
+    /// Whether a connection has the feature `HEDGE`. One that is older than a feature of the cluster requests it again.
+    pub(super) fn negotiate_features(&self, link: &Link, now: Instant) -> bool {
         let is_hedging = link.is_hedging();
-        if !is_hedging
-            && self.is_hedging()
+        if link.lacks_any_of(&self.late_features)
             && link.features & FEATURE_MAP != 0
             && link.begin_negotiation(now)
         {

@@ -22,10 +22,9 @@ impl Client {
         self.in_this_process(Effect::None, running).await?.unwrap_or_else(|| Err(Error::closed()))
     }
 
-    /// The least pause before a failed request is repeated. Returns the error if it is final, or `limit` has passed.
-    pub(super) fn tolerate(&self, error: Error, limit: Instant) -> Result<Duration> {
+    /// The least pause before a failed request is repeated. Returns the error if it is final.
+    pub(super) fn tolerate(&self, error: Error) -> Result<Duration> {
         match error {
-            _ if self.pool.timer.clock.now() >= limit => Err(error),
             Error::NotStarted { retry_after, .. } => Ok(retry_after),
             Error::Unreachable { .. }
                 if self.pool.is_login_rejected()
@@ -33,20 +32,16 @@ impl Client {
             {
                 Err(error)
             }
-            Error::Unreachable { .. }
-            | Error::MayBeApplied { .. }
-            | Error::ConditionFailed { .. } => Ok(Duration::ZERO),
+            Error::Unreachable { .. } | Error::MayBeApplied { .. } => Ok(Duration::ZERO),
             _ => Err(error),
         }
     }
 
-    /// Waits for `least` plus a random number of milliseconds, but not beyond `limit`.
-    pub(super) async fn pause(&self, least: Duration, random_ms: Range<u64>, limit: Instant) {
+    /// Waits for `least` plus a random number of milliseconds.
+    pub(super) async fn pause(&self, least: Duration, random_ms: Range<u64>) {
         let millis =
             random_ms.start + self.pool.retry().random() % (random_ms.end - random_ms.start);
         let timer = &self.pool.timer;
-        let _ = timer
-            .wait_until(timer.clock.after(least + Duration::from_millis(millis)).min(limit))
-            .await;
+        let _ = timer.wait_until(timer.clock.after(least + Duration::from_millis(millis))).await;
     }
 }

@@ -17,17 +17,17 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 
 use annulus_model::{Instant, NamespaceId, OriginId};
 use annulus_wire::hello::{
-    FEATURE_ADD, FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_HEDGE, FEATURE_HEDGED, FEATURE_IPS,
-    FEATURE_ITEMS, FEATURE_MAP, FEATURE_MOMENT, FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS,
-    FEATURE_SHARES, FEATURE_WATCH, Hello, Mode, Welcome,
+    FEATURE_ADD, FEATURE_COORDINATION, FEATURE_DEADLINE, FEATURE_GROWTH, FEATURE_HEDGE,
+    FEATURE_HEDGED, FEATURE_IPS, FEATURE_ITEMS, FEATURE_MAP, FEATURE_MOMENT, FEATURE_NO_CONTEXT,
+    FEATURE_ONCE, FEATURE_READS, FEATURE_SHARES, FEATURE_WATCH, Hello, Mode, Welcome,
 };
 use annulus_wire::login::Login;
 use futures_channel::oneshot;
 
-use super::Access;
 use super::background::Background;
 use super::connect::Discovery;
 use super::dialer::Settings;
+use super::features::LateFeatures;
 use super::fork::Process;
 use super::health::NodeState;
 use super::latch::Latch;
@@ -37,17 +37,20 @@ use super::metrics::{ClientMetrics, Counters};
 use super::nodes::Watched;
 use super::order::KeyOrder;
 use super::slots::{LIMIT_MIN, Slots};
+use super::threads::lock;
 use super::timer::Timer;
 use super::types::{ClientOptions, Error, Result};
 use super::update_lines::Lines;
 use super::workers::Workers;
+use super::{Access, Client};
 use crate::hedging::{Hedger, Retry};
 
 pub(crate) struct Pool {
     pub(crate) options: ClientOptions,
     /// Written only when the login changes. Outside `state`, because a forked process reads it.
     settings: RwLock<Arc<Settings>>,
-    pub(super) counters: Counters,
+    /// Shared with the pool for locks.
+    pub(super) counters: Arc<Counters>,
     pub(crate) timer: Timer,
     pub(super) workers: Arc<Workers>,
     /// The process in which its threads run.
@@ -58,12 +61,14 @@ pub(crate) struct Pool {
     connections_max: AtomicUsize,
     /// A copy of the option of `State::hedger`, for the same reason.
     repeats_writes: AtomicBool,
-    /// Some connection has negotiated the feature `HEDGE`.
-    is_hedging: AtomicBool,
+    /// Those that some connection has negotiated.
+    pub(super) late_features: LateFeatures,
     is_closed: AtomicBool,
     /// Ends the calls that have no deadline.
     pub(super) closed: Latch,
-    pub(super) background: Background,
+    pub(super) lock_tasks: Background,
+    /// See `lock_pool.rs`. Locked before `state`.
+    pub(super) lock_client: Mutex<Option<Client>>,
     state: Mutex<State>,
     retry: Mutex<Retry>,
     /// Operations in flight on each key.
@@ -134,6 +139,17 @@ impl Pool {
     ) -> Result<Arc<Pool>> {
         let workers =
             Workers::get().map_err(|error| Error::Unreachable { what: error.to_string() })?;
+        Pool::start_on(workers, Arc::default(), options, access, connections_max)
+    }
+
+    /// As [`Pool::start`], with the threads and counters of another pool.
+    pub(super) fn start_on(
+        workers: Arc<Workers>,
+        counters: Arc<Counters>,
+        options: ClientOptions,
+        access: Access,
+        connections_max: usize,
+    ) -> Result<Arc<Pool>> {
         // Never derived from the caller's seed or from memory that a fork copies: servers would
         // take a write of one client for a retry of the other's, and acknowledge it unapplied.
         let first_writer = system_random()?;
@@ -171,7 +187,7 @@ impl Pool {
                 name: options.name.clone(),
                 timeout: options.connect_timeout,
             })),
-            counters: Counters::default(),
+            counters,
             options,
             timer: workers.timer.clone(),
             workers,
@@ -179,10 +195,11 @@ impl Pool {
             cluster: OnceLock::new(),
             connections_max: AtomicUsize::new(connections_max),
             repeats_writes: AtomicBool::new(false),
-            is_hedging: AtomicBool::new(false),
+            late_features: LateFeatures::default(),
             is_closed: AtomicBool::new(false),
             closed: Latch::default(),
-            background: Background::default(),
+            lock_tasks: Background::new("annulus-locks"),
+            lock_client: Mutex::default(),
             retry: Mutex::new(retry),
             order: Arc::default(),
             update_lines: Lines::default(),
@@ -225,12 +242,18 @@ impl Pool {
         Ok(is_new)
     }
 
+    /// The client for locks, if this process has used one.
+    pub(super) fn existing_lock_client(&self) -> Option<Client> {
+        self.process.is_current().then(|| lock(&self.lock_client).clone())?
+    }
+
     pub(super) fn metrics(&self) -> ClientMetrics {
+        let of_locks = self.existing_lock_client().map_or(0, |it| it.pool.metrics().connections);
         let (now, mut state) = (self.timer.clock.now(), self.lock());
         let node_states = state.watched.values_mut().map(|it| it.health.node_state(now));
         let nodes_down = node_states.filter(|it| *it == NodeState::Silent).count();
         ClientMetrics {
-            connections: state.slots.links().count(),
+            connections: state.slots.links().count() + of_locks,
             nodes_down,
             ..self.counters.read()
         }
@@ -276,14 +299,16 @@ impl Pool {
     }
 
     pub(super) fn is_hedging(&self) -> bool {
-        self.is_hedging.load(Ordering::Relaxed)
+        self.late_features.is_hedging()
     }
 
-    /// Records the features of a HELLO reply. A cluster never withdraws `HEDGE`.
+    pub(super) fn is_coordinating(&self) -> bool {
+        self.late_features.is_coordinating()
+    }
+
+    /// Records the features of a HELLO reply.
     pub(super) fn note_features(&self, welcome: &Welcome) {
-        if welcome.features & FEATURE_HEDGE != 0 && welcome.features & FEATURE_ONCE != 0 {
-            self.is_hedging.store(true, Ordering::Relaxed);
-        }
+        self.late_features.add(welcome.features);
     }
 
     pub(super) fn check_open(&self) -> Result<()> {
@@ -339,6 +364,7 @@ impl Pool {
             | FEATURE_ADD
             | FEATURE_WATCH
             | FEATURE_SHARES
+            | FEATURE_COORDINATION
             | FEATURE_IPS
             | FEATURE_READS;
         Hello { features, name: &self.options.name, cluster: self.cluster(), ..Hello::default() }

@@ -21,6 +21,8 @@ use annulus_wire::response::{decode_failure, decode_write};
 use annulus_wire::status::{Class, Status};
 use futures_channel::oneshot;
 
+use self::start::check_feature;
+pub(super) use self::waiting::WatchRoute;
 use super::Client;
 use super::choice::Need;
 use super::health::Kind;
@@ -164,6 +166,7 @@ impl<'a> Race<'a> {
             let chosen = pool.chosen(&mut state, links.swap_remove(index), self.spec.kind, now);
             let plan = self.plan(&mut state, &chosen, now);
             drop(state);
+            let plan = plan.filter(|_| check_feature(self.spec.request, &chosen.link).is_ok());
             if plan.is_some_and(|plan| self.send(plan, &chosen).is_ok()) {
                 return step;
             }
@@ -217,6 +220,7 @@ impl<'a> Race<'a> {
                 &Vec::from_iter(self.call.tried()),
                 Need::Another,
             )
+            && check_feature(spec.request, &chosen.link).is_ok()
         {
             let plan = self.plan(&mut pool.lock(), &chosen, now);
             let _ = plan.filter(|_| pool.retry().take()).map(|plan| self.send(plan, &chosen));

@@ -10,6 +10,7 @@ pub(super) mod failover;
 #[path = "../../../src/server_connection/tests/fixtures.rs"]
 mod fixtures;
 mod hedging;
+mod locks;
 mod login;
 mod map;
 mod metrics;

@@ -10,13 +10,16 @@
 )]
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use annulus_model::Instant;
 use futures_channel::oneshot;
 
+use super::at_exit::boot_nanos;
 use super::threads::{self, contain_panic};
+use crate::lease::Clocks;
 
 /// How late a deadline may be noticed.
 const TICK: Duration = Duration::from_millis(5);
@@ -42,8 +45,26 @@ impl Clock {
     }
 
     pub(crate) fn after(&self, wait: Duration) -> Instant {
-        self.now().after_nanos(u64::try_from(wait.as_nanos()).unwrap_or(u64::MAX))
+        self.now().after_nanos(nanos_of(wait))
     }
+
+    /// This clock, and one that continues while the host is suspended.
+    pub(crate) fn both(&self) -> Clocks {
+        Clocks { monotonic: self.now(), boot: Instant(boot_nanos().unwrap_or_else(wall_nanos)) }
+    }
+}
+
+pub(super) fn nanos_of(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// The highest reading of the wall clock so far, so that a step back cannot revive a lease.
+#[expect(clippy::disallowed_methods, reason = "the client is a driver: here it reads the clock")]
+fn wall_nanos() -> u64 {
+    static HIGHEST: AtomicU64 = AtomicU64::new(0);
+    let now =
+        std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, nanos_of);
+    HIGHEST.fetch_max(now, Ordering::SeqCst).max(now)
 }
 
 #[expect(clippy::disallowed_methods, reason = "the client is a driver: here it reads the clock")]
@@ -245,6 +266,16 @@ mod tests {
         let late = timer.clock.after(Duration::from_secs(3600));
         (0..3 * ABANDONED_WAITS_MAX).for_each(|_| drop(timer.wait_until(late)));
         assert!(timer.shared.lock().waits.len() <= ABANDONED_WAITS_MAX);
+    }
+
+    #[test]
+    fn both_clocks_advance_together() {
+        let timer = Timer::start().unwrap();
+        let first = timer.clock.both();
+        block_on(timer.wait_until(timer.clock.after(Duration::from_millis(20)))).unwrap();
+        let boot_nanos = timer.clock.both().boot.nanos_since(first.boot);
+        assert!(boot_nanos >= 19_000_000);
+        assert!(boot_nanos <= timer.clock.now().nanos_since(first.monotonic) + 1_000_000);
     }
 
     #[test]

@@ -7,24 +7,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use annulus_model::{Instant, OriginId};
-use annulus_wire::fields::{OperationFlags, Version};
-use annulus_wire::internal::{Watch as WatchRequest, WatchKind};
-use annulus_wire::request::Outgoing;
-use annulus_wire::status::Status;
+use annulus_wire::fields::Version;
 use futures_core::Stream;
 
-use super::health::Kind;
-use super::identity::Follower;
 use super::persistent::NEVER;
-use super::race::RequestSpec;
-use super::target::read_of;
-use super::types::{Error, Read, ReadOptions, Result};
+use super::types::{Read, ReadOptions, Result};
+use super::waiter::{Waiter, cannot_wait};
 use super::{BlockingNamespace, Client, Namespace, PageStream, block_on};
-use crate::hedging::Subject;
 
-/// How long a node may hold a request, in milliseconds. An abandoned watch occupies it for as long.
-const WAIT_MS: u32 = 30_000;
 /// The least time between two requests that find no change.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -41,11 +31,11 @@ impl Namespace {
     /// values means that the key is absent. If the key changes faster than you read, states are skipped.
     ///
     /// The watch waits through failovers and outages. It fails if a node refuses it, the login is rejected, or the client
-    /// is closed. Nodes of earlier releases are polled about twice per second.
+    /// is closed. Nodes of earlier releases, and nodes with too many watches, are polled about twice per second.
     pub fn watch(&self, key: &[u8]) -> Watch {
-        Watch(PageStream::new(KeyWatcher::new(self, key, "watch"), |mut watcher| {
+        Watch(PageStream::new(KeyWatcher::new(self, key), |mut watcher| {
             Box::pin(async move {
-                let state = watcher.next(NEVER).await;
+                let state = watcher.next().await;
                 (watcher, state.map(|state| Some(vec![state])))
             })
         }))
@@ -93,91 +83,56 @@ impl Iterator for BlockingWatch {
     }
 }
 
-pub(super) struct KeyWatcher {
+struct KeyWatcher {
     namespace: Namespace,
     key: Vec<u8>,
-    /// The name of the application's call, for errors.
-    call: &'static str,
     /// The version of the last state, which is zero for an absent key.
     last: Option<Version>,
-    failed_node: Option<OriginId>,
+    waiter: Waiter,
 }
 
 impl KeyWatcher {
-    pub(super) fn new(namespace: &Namespace, key: &[u8], call: &'static str) -> KeyWatcher {
+    fn new(namespace: &Namespace, key: &[u8]) -> KeyWatcher {
         // A stream that is no longer polled must not hold back the writes of its key.
-        let namespace = namespace.unordered();
-        KeyWatcher { namespace, key: key.to_vec(), call, last: None, failed_node: None }
+        let (namespace, waiter) = (namespace.unordered(), Waiter::new(namespace, key));
+        KeyWatcher { namespace, key: key.to_vec(), last: None, waiter }
     }
 
-    /// The next state. Once `limit` has passed, it also returns an unchanged state or a temporary error.
-    pub(super) async fn next(&mut self, limit: Instant) -> Result<Read> {
+    async fn next(&mut self) -> Result<Read> {
         let client = self.namespace.client.local()?.into_owned();
-        client.while_open(self.repeat_requests(&client, limit)).await
+        client.while_open(self.repeat_requests(&client)).await
     }
 
-    async fn repeat_requests(&mut self, client: &Client, limit: Instant) -> Result<Read> {
+    async fn repeat_requests(&mut self, client: &Client) -> Result<Read> {
         let (timer, mut pause_ms) = (&client.pool.timer, 50);
         loop {
             let next_request = timer.clock.after(REQUEST_INTERVAL);
-            match self.read(client, limit).await {
+            match self.read(client).await {
                 Ok(read) => {
                     let version = read.values.first().map(|it| it.version).unwrap_or_default();
-                    if self.last.replace(version) != Some(version) || timer.clock.now() >= limit {
+                    // An unchanged reply may lack its value.
+                    if self.last.replace(version) != Some(version) {
                         return Ok(read);
                     }
                     pause_ms = 50;
-                    let _ = timer.wait_until(next_request.min(limit)).await;
+                    let _ = timer.wait_until(next_request).await;
                 }
                 Err(error) => {
-                    client.pause(client.tolerate(error, limit)?, 0..pause_ms, limit).await;
+                    client.pause(client.tolerate(error)?, 0..pause_ms).await;
                     pause_ms = (2 * pause_ms).min(1000);
                 }
             }
         }
     }
 
-    async fn read(&mut self, client: &Client, limit: Instant) -> Result<Read> {
-        self.namespace.require_linearizable(client, self.call, client.deadline(None)).await?;
-        if self.last.is_some() {
-            match self.wait_for_change(client, limit).await {
-                Err(Error::Refused { status: Status::UNSUPPORTED, .. }) => {
-                    client.pause(Duration::ZERO, 250..750, limit).await;
-                }
+    async fn read(&mut self, client: &Client) -> Result<Read> {
+        self.namespace.require_linearizable(client, "watch", client.deadline(None)).await?;
+        if let Some(last) = self.last {
+            match self.waiter.watch(client, Some(last).filter(|it| !it.is_none()), NEVER).await {
+                Err(error) if cannot_wait(&error) => client.pause(Duration::ZERO, 250..750).await,
                 result => return result,
             }
         }
         self.namespace.read(&self.key, &ReadOptions::default()).await
-    }
-
-    async fn wait_for_change(&mut self, client: &Client, limit: Instant) -> Result<Read> {
-        let KeyWatcher { namespace, key, last, failed_node, .. } = self;
-        let left_ms = limit.nanos_since(client.pool.timer.clock.now()).div_ceil(1_000_000);
-        let wait_ms = u32::try_from(left_ms).unwrap_or(WAIT_MS).min(WAIT_MS);
-        let deadline = client.deadline(None).after_nanos(u64::from(wait_ms) * 1_000_000);
-        namespace.connect_after_fork(client, deadline).await?;
-        let mut follower = Follower::new(&namespace.identity, client, deadline);
-        let (flags, version) = (OperationFlags::default(), last.filter(|it| !it.is_none()));
-        loop {
-            let (id, token) = (namespace.id(), namespace.token(key, flags)?);
-            let body = WatchRequest {
-                token,
-                namespace: id,
-                key,
-                flags,
-                version,
-                wait_ms,
-                kind: WatchKind::Plain,
-            }
-            .to_vec();
-            let (token, request) = (Some(token), &Outgoing::Changes(&body));
-            let spec =
-                RequestSpec { token, request, subject: Subject::Query, kind: Kind::Long, deadline };
-            match client.attempt_watch(&spec, failed_node).await {
-                Ok(answer) => return read_of(&answer.body),
-                Err(error) if follower.should_resend(id, &error).await => {}
-                Err(error) => return Err(namespace.explain(error)),
-            }
-        }
     }
 }

@@ -37,7 +37,7 @@ pub struct Destination<'a> {
     pub node: OriginId,
     /// The connection has negotiated `HEDGE`.
     pub has_feature: bool,
-    /// It has negotiated `ONCE`.
+    /// It has negotiated `ONCE`, and for an ADD also `COORDINATION`.
     pub has_idempotency_keys: bool,
     /// The replicas of the key, in order of preference. Empty if the request has no key.
     pub replicas: &'a [Replica],

@@ -107,10 +107,10 @@ impl Entry {
         let condition = write_options(operation).map(|it| it.condition);
         let protection = match (condition, mode) {
             (None, _) => Protection::ReadOnly,
+            (Some(_), Mode::Linearizable) => Protection::IdempotencyKey,
             _ if matches!(operation, Operation::Put(put) if put.delta().is_some()) => {
                 Protection::Nothing
             }
-            (Some(_), Mode::Linearizable) => Protection::IdempotencyKey,
             (Some(Condition::Always), Mode::Lww) => Protection::Uncapped,
             (Some(_), _) => Protection::Nothing,
         };

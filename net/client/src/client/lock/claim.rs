@@ -1,271 +1,340 @@
-//! Acquires, renews and releases a lock, by the rules for locks in `docs/reference/protocol.md`.
+//! Carries out the actions of a [`Lease`] on the client's connections for locks, as one task of its background thread.
 //!
-//! Invariants: a lease counts from before its write was sent, and so ends before any node finds the key expired. A lease
-//! that has ended is never extended. Every write is conditional on an absent key, or on a version of this claim's value.
+//! Invariant: the task runs until the lease is done, whatever happens to the caller's future, so a write is never left
+//! without its clean-up. Only the end of [`Client::close`] stops it earlier.
 
 #![expect(
     clippy::disallowed_types,
     reason = "client threads share state; shards never run this code"
 )]
 
-use std::sync::Mutex;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use annulus_model::{Instant, Token};
+use annulus_model::Instant;
 use annulus_wire::fields::{Condition, Version};
+use futures_channel::oneshot;
 
 use super::LockOptions;
 use crate::client::latch::Latch;
 use crate::client::persistent::NEVER;
 use crate::client::pool::system_random;
-use crate::client::threads::lock;
-use crate::client::types::{Error, ReadOptions, Result, WriteOptions};
-use crate::client::watch::KeyWatcher;
+use crate::client::threads::{lock, push_waiter};
+use crate::client::timer::nanos_of;
+use crate::client::types::{Error, Read, ReadOptions, Result, WriteOptions};
+use crate::client::waiter::{Waiter, cannot_wait};
 use crate::client::{Client, Namespace};
+use crate::lease::{Action, Clocks, Lease, LeaseOptions, Outcome};
 
-const TTL_MIN: Duration = Duration::from_secs(2);
-/// How much the clocks of the nodes may differ.
-const CLOCK_OFFSET_MAX: Duration = Duration::from_millis(500);
+/// Timers stand still during a suspension. After one, a caller notices its loss within this time, in nanoseconds.
+const LOSS_CHECK_NANOS: u64 = 200_000_000;
+/// The same for a renewal that has become due.
+const SLEEP_MAX: Duration = Duration::from_secs(1);
+/// How long the clean-up waits for the reply to CANCEL.
+const CANCEL_WAIT: Duration = Duration::from_millis(250);
 
-/// The longest single wait. The timer keeps a wait until it is due, even if the lock is released.
-const WAIT_MAX: Duration = Duration::from_secs(5);
-
-/// One call's claim on a key.
+/// What a lock shares with its task.
 pub(super) struct Claim {
+    /// The application's client.
+    client: Client,
+    state: Mutex<State>,
+    /// Set by [`Claim::end`].
+    ended: Latch,
+    /// Set when the task has noticed the end of the lease.
+    lost: Latch,
+}
+
+struct State {
+    lease: Lease,
+    /// The callers that wait for the removal of the key; `None` once the task has ended.
+    releases: Option<Vec<oneshot::Sender<Error>>>,
+}
+
+struct Task {
+    claim: Arc<Claim>,
+    /// On the connections for locks, and without an order.
     namespace: Namespace,
     key: Vec<u8>,
     /// No other claim has the same.
     value: Vec<u8>,
     ttl: Duration,
-    lease_nanos: u64,
-    state: Mutex<State>,
-    ended: Latch,
-}
-
-#[derive(Default)]
-struct State {
-    /// The end of the lease; zero if there is none.
-    held_until: Instant,
-    /// The last known version of `value`.
-    version: Option<Version>,
-    /// The key may contain `value`.
-    may_be_stored: bool,
+    limit: Instant,
+    waiter: Waiter,
+    /// Receives the fencing token.
+    caller: Option<oneshot::Sender<Result<u64>>>,
+    /// Why the last request has not granted the lock, or has failed.
+    error: Error,
 }
 
 impl Claim {
-    /// `client` must be [local](Client::local).
-    pub(super) fn new(
+    /// Starts the acquisition, which continues until [`Claim::end`]. `client` must be [local](Client::local).
+    pub(super) fn start(
         namespace: &Namespace,
         client: &Client,
         key: &[u8],
         options: &LockOptions,
-    ) -> Result<Claim> {
-        let LockOptions { ttl, ref owner, .. } = *options;
-        if ttl < TTL_MIN {
+    ) -> Result<(Arc<Claim>, oneshot::Receiver<Result<u64>>)> {
+        let LockOptions { ttl, ref owner, wait } = *options;
+        if nanos_of(ttl) < Lease::TTL_NANOS_MIN {
             return Err(Error::bad_request("the TTL of a lock must be at least 2 s"));
         }
+        let limit = wait.map_or(NEVER, |wait| client.deadline(Some(wait)));
+        let options = LeaseOptions {
+            ttl_nanos: nanos_of(ttl),
+            limit,
+            timeout_nanos: nanos_of(client.pool.options.timeout),
+            seed: client.pool.retry().random(),
+        };
+        let lease = Lease::new(options, client.pool.timer.clock.both());
+        let claim = Arc::new(Claim {
+            client: client.clone(),
+            state: Mutex::new(State { lease, releases: Some(Vec::new()) }),
+            ended: Latch::default(),
+            lost: Latch::default(),
+        });
         let separator = if owner.is_empty() { "" } else { " " };
         let value = format!("{:016x}{:016x}{separator}{owner}", system_random()?, system_random()?);
-        Ok(Claim {
-            // A renewal must not wait for the client's other calls on the key.
-            namespace: Namespace { client: client.clone(), ..namespace.unordered() },
+        let namespace = Namespace { client: client.for_locks()?, ..namespace.unordered() };
+        let (caller, acquired) = oneshot::channel();
+        let task = Task {
+            claim: Arc::clone(&claim),
+            waiter: Waiter::new(&namespace, key),
+            namespace,
             key: key.to_vec(),
             value: value.into(),
             ttl,
-            lease_nanos: u64::try_from((ttl / 10 * 9 - CLOCK_OFFSET_MAX).as_nanos())
-                .unwrap_or(u64::MAX),
-            state: Mutex::default(),
-            ended: Latch::default(),
-        })
+            limit,
+            caller: Some(caller),
+            error: Error::closed(),
+        };
+        client.pool.lock_tasks.spawn(task.run())?;
+        Ok((claim, acquired))
     }
 
     pub(super) fn client(&self) -> &Client {
-        &self.namespace.client
+        &self.client
     }
 
-    /// Returns the fencing token.
-    pub(super) async fn acquire(&self, limit: Instant) -> Result<u64> {
-        let (client, mut pause_ms) = (self.client(), 5);
-        let queue = Token(self.namespace.identity.order_key(&self.key).0 ^ 1);
-        loop {
-            let condition = self.wait_until_free(limit).await?;
-            // A connection runs the writes of a key one at a time, so a client's waiters would delay their winner's renewal.
-            let turn = client.try_turn(queue, client.deadline(None));
-            let least = match turn.is_some() || self.now() >= limit {
-                true => match self.take(condition).await {
-                    Ok(token) => return Ok(token),
-                    Err(error) => client.tolerate(error, limit)?,
-                },
-                false => Duration::ZERO,
-            };
-            drop(turn);
-            client.pause(least, 0..pause_ms, limit).await;
-            pause_ms = (2 * pause_ms).min(250);
-        }
-    }
-
-    /// Renews the lock until it is lost or released.
-    pub(super) async fn keep(&self) {
-        let _ = self
-            .client()
-            .while_open(async { self.ended.interrupt(self.repeat_renewals()).await.transpose() })
-            .await;
-        self.end();
-    }
-
-    /// The end of the lease, if that is in the future.
-    pub(super) fn held_until(&self) -> Option<Instant> {
-        let pool = &self.client().pool;
+    /// The rest of the lease.
+    pub(super) fn held_nanos(&self) -> u64 {
+        let pool = &self.client.pool;
         if !pool.process.is_current() || pool.check_open().is_err() {
-            return None;
+            return 0;
         }
-        // The clock is read under the mutex, so a renewal cannot undo a loss that was reported.
-        let state = lock(&self.state);
-        (self.now() < state.held_until).then_some(state.held_until)
+        self.with_lease(|lease, now| lease.held_nanos(now))
     }
 
     /// Returns whether the lock was lost before `limit`.
     pub(super) async fn wait_for_loss(&self, limit: Instant) -> bool {
-        while let Some(until) = self.held_until() {
-            if self.now() >= limit {
+        let timer = &self.client.pool.timer;
+        while let left @ 1.. = self.held_nanos() {
+            let now = timer.clock.now();
+            if now >= limit {
                 return false;
             }
-            self.ended.interrupt(self.wait_towards(until.min(limit))).await;
+            let until = now.after_nanos(left.min(LOSS_CHECK_NANOS)).min(limit);
+            self.lost.interrupt(timer.wait_until(until)).await;
         }
         true
     }
 
-    /// Ends the lease. Returns whether to call [`Claim::remove`].
-    pub(super) fn end(&self) -> bool {
-        if !self.client().pool.process.is_current() {
-            return false;
-        }
-        lock(&self.state).held_until = Instant(0);
-        self.ended.set();
-        lock(&self.state).may_be_stored
-    }
-
-    /// Deletes the key if it contains this claim's value.
-    pub(super) async fn remove(&self) -> Result<()> {
-        let mut known = lock(&self.state).version;
-        if known.is_none() {
-            known = self.read_version().await?;
-        }
-        while let Some(version) = known {
-            let options = WriteOptions {
-                condition: Condition::IfVersion(version),
-                ..WriteOptions::default()
-            };
-            known = match self.namespace.delete_with(&self.key, &options).await {
-                Ok(_) => None,
-                // A renewal may have been under way.
-                Err(Error::ConditionFailed { .. }) => self.read_version().await?,
-                Err(error) => return Err(error),
-            };
-        }
-        lock(&self.state).may_be_stored = false;
-        Ok(())
-    }
-
-    /// Waits until no other claim has the key, and returns the condition that it is unchanged.
-    async fn wait_until_free(&self, limit: Instant) -> Result<Condition> {
-        let mut watcher = KeyWatcher::new(&self.namespace, &self.key, "lock");
-        loop {
-            let read = watcher.next(limit).await?;
-            match read.values.first() {
-                None => return Ok(Condition::IfAbsent),
-                Some(own) if own.value == self.value => {
-                    return Ok(Condition::IfVersion(own.version));
-                }
-                Some(other) if self.now() >= limit => {
-                    return Err(Error::ConditionFailed {
-                        current: other.version,
-                        context: read.context,
-                    });
-                }
-                Some(_) => {}
-            }
+    /// Ends the lease or its acquisition. The task then removes the claim's value.
+    pub(super) fn end(&self) {
+        if self.client.pool.process.is_current() {
+            lock(&self.state).lease.end();
+            self.ended.set();
+            self.lost.set();
         }
     }
 
-    async fn take(&self, condition: Condition) -> Result<u64> {
-        let (client, start) = (self.client(), self.now());
-        let was_stored = std::mem::replace(&mut lock(&self.state).may_be_stored, true);
-        let version = self.put(condition).await.inspect_err(|error| {
-            lock(&self.state).may_be_stored =
-                was_stored || matches!(error, Error::MayBeApplied { .. });
-        })?;
-        // The write may have followed the name to a namespace of another mode.
-        self.namespace.require_linearizable(client, "lock", client.deadline(None)).await?;
-        if self.now().nanos_since(start) > self.lease_nanos / 2 {
-            return Err(Error::may_be_applied(
-                "acquiring the lock took too much of its TTL; use a longer TTL",
-            ));
-        }
-        lock(&self.state).held_until = start.after_nanos(self.lease_nanos);
-        Ok(version.timestamp.0)
-    }
-
-    async fn repeat_renewals(&self) -> Result<()> {
-        let client = self.client();
-        while let Some(until) = self.held_until() {
-            let due = Instant(until.0 - self.lease_nanos / 3 * 2);
-            if self.now() < due {
-                self.wait_towards(due).await;
-            } else if let Err(error) = self.renew().await {
-                client.pause(client.tolerate(error, NEVER)?, 50..150, until).await;
-            }
-        }
-        Ok(())
-    }
-
-    /// Extends the lease, ends it, or finds the version for the next attempt.
-    async fn renew(&self) -> Result<()> {
-        let (start, version) = (self.now(), lock(&self.state).version);
-        let Some(version) = version.filter(|_| self.held_until().is_some()) else {
-            self.end();
+    /// Ends the lease, and waits until the key is deleted, a request has failed, or the key has expired.
+    pub(super) async fn release(&self) -> Result<()> {
+        if !self.client.pool.process.is_current() {
             return Ok(());
-        };
-        match self.put(Condition::IfVersion(version)).await {
-            Ok(_) => {
-                let mut state = lock(&self.state);
-                if self.now() < state.held_until {
-                    state.held_until = start.after_nanos(self.lease_nanos);
+        }
+        let (was_held, (sender, failure)) = (self.held_nanos() > 0, oneshot::channel());
+        let expiry = self.with_lease(|it, now| now.monotonic.after_nanos(it.ttl_left_nanos(now)));
+        match &mut lock(&self.state).releases {
+            Some(releases) => push_waiter(releases, sender),
+            None => return Ok(()),
+        }
+        self.end();
+        self.client.within(expiry, failure).await.filter(|_| was_held).map_or(Ok(()), Err)
+    }
+
+    /// The clocks are read under the mutex, so a renewal cannot undo a loss that was reported.
+    fn with_lease<T>(&self, visit: impl FnOnce(&mut Lease, Clocks) -> T) -> T {
+        let mut state = lock(&self.state);
+        visit(&mut state.lease, self.client.pool.timer.clock.both())
+    }
+}
+
+impl Task {
+    async fn run(mut self) {
+        let (claim, connections) = (Arc::clone(&self.claim), self.namespace.client.clone());
+        let mut following = pin!(self.follow_lease());
+        if claim.client.pool.closed.interrupt(following.as_mut()).await.is_none() {
+            claim.end();
+            connections.pool.closed.interrupt(following).await;
+        }
+        claim.end();
+        let releases = lock(&claim.state).releases.take();
+        // Outside the lock, because it calls the application's wakers.
+        drop(releases);
+    }
+
+    async fn follow_lease(&mut self) {
+        let claim = Arc::clone(&self.claim);
+        loop {
+            let (action, is_ending) = claim.with_lease(|it, now| (it.next(now), it.is_ending()));
+            self.report_progress();
+            let must_finish =
+                is_ending || matches!(action, Action::Put { condition: Condition::IfAbsent, .. });
+            // Boxed, so that a sleeping task is small.
+            let performing = Box::pin(self.perform(action));
+            let result = match action {
+                Action::Done => return,
+                _ if must_finish => Some(performing.await),
+                _ => claim.ended.interrupt(performing).await,
+            };
+            let outcome = match result {
+                _ if matches!(action, Action::Sleep { .. }) => continue,
+                None => Outcome::Unknown,
+                Some(Ok(outcome)) => outcome,
+                Some(Err(error)) => self.note_error(action, error),
+            };
+            claim.with_lease(|lease, now| lease.receive(outcome, now));
+            if is_ending
+                && let Outcome::NotStarted { .. } | Outcome::Unknown | Outcome::Refused = outcome
+            {
+                let releases = lock(&claim.state).releases.replace(Vec::new());
+                releases.into_iter().flatten().for_each(|it| _ = it.send(self.error.clone()));
+            }
+        }
+    }
+
+    /// Wakes the caller when the acquisition has ended, and those who wait for a loss.
+    fn report_progress(&mut self) {
+        let (is_acquiring, token, is_held) =
+            self.claim.with_lease(|it, now| (it.is_acquiring(), it.token(), it.is_held(now)));
+        if is_acquiring {
+            return;
+        }
+        if let Some(caller) = self.caller.take() {
+            // A caller that is gone has ended the claim.
+            let _ = caller.send(token.ok_or_else(|| self.error.clone()));
+        }
+        if !is_held {
+            self.claim.lost.set();
+        }
+    }
+
+    /// The outcome of an action that is no request has no meaning.
+    async fn perform(&mut self, action: Action) -> Result<Outcome> {
+        let client = &self.namespace.client.clone();
+        let timer = &client.pool.timer;
+        let timeout = |it: Instant| Some(Duration::from_nanos(it.nanos_since(timer.clock.now())));
+        match action {
+            Action::Get { deadline } => {
+                // The requests of a forked process need the server's limits first.
+                if client.pool.welcome().is_none() {
+                    client.introduce(deadline).await?;
+                }
+                self.namespace.require_linearizable(client, "lock", deadline).await?;
+                let options = ReadOptions { timeout: timeout(deadline), ..ReadOptions::default() };
+                let read = Box::pin(self.namespace.read(&self.key, &options)).await?;
+                return Ok(self.note_read(read));
+            }
+            Action::Queue { .. } if !client.pool.is_coordinating() => {
+                return Ok(Outcome::CannotWait);
+            }
+            Action::Queue { version, waited_us, until } => {
+                let queueing = Box::pin(self.waiter.queue(client, version, waited_us, until));
+                if client.within(until, async { Ok(queueing.await) }).await.transpose()?
+                    == Some(true)
+                {
+                    return Ok(Outcome::Turn);
                 }
             }
-            // An earlier renewal may have been applied without a reply.
-            Err(Error::ConditionFailed { .. }) => {
-                let version = self.read_version().await?;
-                lock(&self.state).version = version;
+            Action::Watch { version, until } => {
+                let watching = Box::pin(self.waiter.watch(client, Some(version), until));
+                if let Some(read) = client.within(until, async { Ok(watching.await) }).await {
+                    return Ok(self.note_read(read?));
+                }
             }
-            Err(error) => return Err(error),
+            Action::Put { condition, deadline } => {
+                let options =
+                    WriteOptions { condition, timeout: timeout(deadline), ..Default::default() };
+                return Box::pin(self.put(options.with_ttl(self.ttl))).await;
+            }
+            Action::Delete { version, deadline } => {
+                let (condition, timeout) = (Condition::IfVersion(version), timeout(deadline));
+                let options = WriteOptions { condition, timeout, ..WriteOptions::default() };
+                let deleted = Box::pin(self.namespace.delete_with(&self.key, &options)).await?;
+                return Ok(Outcome::Applied(deleted.version));
+            }
+            Action::Cancel => {
+                // Closing the connection directly after the request could discard it.
+                if let Some(reply) = self.waiter.cancel() {
+                    client.within(timer.clock.after(CANCEL_WAIT), reply).await;
+                }
+            }
+            Action::Sleep { until } => {
+                _ = timer.alarm(until.min(timer.clock.after(SLEEP_MAX))).await;
+            }
+            Action::Done => {}
         }
-        Ok(())
+        Ok(Outcome::StillWaiting)
     }
 
-    async fn put(&self, condition: Condition) -> Result<Version> {
-        // One lost request must not use up the lease.
-        let timeout =
-            self.client().pool.options.timeout.min(Duration::from_nanos(self.lease_nanos / 2));
-        let options = WriteOptions { condition, timeout: Some(timeout), ..WriteOptions::default() }
-            .with_ttl(self.ttl);
-        let version = self.namespace.put_with(&self.key, &self.value, &options).await?.version;
-        lock(&self.state).version = Some(version);
-        Ok(version)
+    async fn put(&mut self, options: WriteOptions) -> Result<Outcome> {
+        let Task { namespace, key, .. } = &*self;
+        let client = &namespace.client;
+        // Without a queue, a release wakes all waiters. A connection runs the writes of a key one at a time, so they
+        // would delay their winner's renewal.
+        let is_limited = !client.pool.is_coordinating()
+            && client.pool.timer.clock.now() < self.limit
+            && self.claim.with_lease(|lease, _| lease.is_acquiring());
+        let turn = is_limited
+            .then(|| client.try_turn(namespace.identity.order_key(key), client.deadline(None)));
+        if let Some(None) = turn {
+            self.error = Error::ConditionFailed { current: Version::default(), context: None };
+            return Ok(Outcome::NotStarted { retry_after_nanos: 0 });
+        }
+        let written = namespace.put_with(key, &self.value, &options).await?;
+        // The write may have followed the name to a namespace of another mode.
+        let checked = namespace.require_linearizable(client, "lock", client.deadline(None)).await;
+        self.error = checked.inspect_err(|_| self.claim.end()).err().unwrap_or_else(|| {
+            Error::may_be_applied("acquiring the lock took too much of its TTL; use a longer TTL")
+        });
+        Ok(Outcome::Applied(written.version))
     }
 
-    /// The version of the key, if the key contains this claim's value.
-    async fn read_version(&self) -> Result<Option<Version>> {
-        let read = self.namespace.read(&self.key, &ReadOptions::default()).await?;
-        Ok(read.values.iter().find(|it| it.value == self.value).map(|it| it.version))
+    fn note_read(&mut self, read: Read) -> Outcome {
+        match read.values.first() {
+            None => Outcome::Absent,
+            Some(own) if own.value == self.value => Outcome::Own(own.version),
+            Some(other) => {
+                let (current, context) = (other.version, read.context);
+                self.error = Error::ConditionFailed { current, context };
+                Outcome::Other(current)
+            }
+        }
     }
 
-    async fn wait_towards(&self, time: Instant) {
-        let timer = &self.client().pool.timer;
-        let _ = timer.wait_until(time.min(timer.clock.after(WAIT_MAX))).await;
-    }
-
-    fn now(&self) -> Instant {
-        self.client().pool.timer.clock.now()
+    fn note_error(&mut self, action: Action, error: Error) -> Outcome {
+        self.error = error.clone();
+        let is_wait = matches!(action, Action::Queue { .. } | Action::Watch { .. });
+        match error {
+            _ if is_wait && cannot_wait(&error) => Outcome::CannotWait,
+            Error::ConditionFailed { current, .. } => {
+                Outcome::ConditionFalse(Some(current).filter(|it| !it.is_none()))
+            }
+            Error::MayBeApplied { .. } => Outcome::Unknown,
+            _ => self.namespace.client.tolerate(error).map_or(Outcome::Refused, |pause| {
+                Outcome::NotStarted { retry_after_nanos: nanos_of(pause) }
+            }),
+        }
     }
 }

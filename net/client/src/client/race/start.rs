@@ -5,8 +5,9 @@
 use std::sync::Arc;
 
 use annulus_model::{Instant, OriginId};
+use annulus_wire::changes::{ChangesRequest, MAJORITY};
 use annulus_wire::hello::{FEATURE_ADD, FEATURE_ONCE, FEATURE_WATCH};
-use annulus_wire::internal::Watch;
+use annulus_wire::internal::{Watch, WatchKind};
 use annulus_wire::operation::Operation;
 use annulus_wire::request::Outgoing;
 use annulus_wire::status::Status;
@@ -139,8 +140,9 @@ impl Race<'_> {
         }
         let destination = Destination {
             node: chosen.node,
-            has_feature: pool.negotiate_hedging(&chosen.link, now),
-            has_idempotency_keys: chosen.link.features & FEATURE_ONCE != 0,
+            has_feature: pool.negotiate_features(&chosen.link, now),
+            has_idempotency_keys: chosen.link.features & FEATURE_ONCE != 0
+                && (chosen.link.is_coordinating() || !is_add(self.spec.request)),
             replicas: token.map_or(&[], |it| state.routes.replicas(it)),
             is_first_impaired,
         };
@@ -172,14 +174,24 @@ impl Race<'_> {
     }
 }
 
-/// Refuses an ADD or a WATCH if the connection lacks its feature.
-fn check_feature(request: &Outgoing<'_>, link: &Link) -> Result<()> {
-    let (feature, call) = match request {
-        Outgoing::Operation(Operation::Put(put)) if put.delta().is_some() => (FEATURE_ADD, "add"),
-        Outgoing::Changes(body) if Watch::is_watch(body) => (FEATURE_WATCH, "watch"),
+fn is_add(request: &Outgoing<'_>) -> bool {
+    matches!(request, Outgoing::Operation(Operation::Put(put)) if put.delta().is_some())
+}
+
+/// Refuses an ADD, a WATCH or a feed with a majority if the connection lacks its feature.
+pub(super) fn check_feature(request: &Outgoing<'_>, link: &Link) -> Result<()> {
+    let (is_supported, call) = match request {
+        _ if is_add(request) => (link.features & FEATURE_ADD != 0, "add"),
+        Outgoing::Changes(body) if Watch::is_watch(body) => {
+            let is_plain = || Watch::decode(body, 0).is_ok_and(|it| it.kind == WatchKind::Plain);
+            (link.features & FEATURE_WATCH != 0 && (link.is_coordinating() || is_plain()), "watch")
+        }
+        Outgoing::Changes(body) if !link.is_coordinating() => {
+            (!ChangesRequest::decode(body).is_ok_and(|it| it.flags & MAJORITY != 0), "changes")
+        }
         _ => return Ok(()),
     };
-    if link.features & feature != 0 {
+    if is_supported {
         return Ok(());
     }
     let message =

@@ -2,6 +2,7 @@
 //!
 //! Invariant: the missing reply never counts against the node. Only an unanswered PING does.
 
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use annulus_model::{Instant, OriginId};
@@ -10,7 +11,7 @@ use annulus_wire::status::Status;
 use super::{Flight, Race, RequestSpec};
 use crate::client::Client;
 use crate::client::choice::Need;
-use crate::client::link::Answer;
+use crate::client::link::{Answer, Link};
 use crate::client::types::{Error, Result};
 
 /// All watches check their nodes at multiples of this time, in nanoseconds, and so share one PING.
@@ -18,19 +19,29 @@ const CHECK_NANOS: u64 = 1_000_000_000;
 /// A connection is probed after this much silence, and its watches move when the node has been down for as long.
 const SILENCE: Duration = Duration::from_millis(500);
 
+/// Where the last attempt of a call went.
+#[derive(Default)]
+pub(in crate::client) struct WatchRoute {
+    pub(in crate::client) link: Weak<Link>,
+    pub(in crate::client) is_unanswered: bool,
+    /// Its node, unless it has succeeded.
+    failed: Option<OriginId>,
+}
+
 impl Client {
-    /// `failed` is the node of the previous attempt if that has failed, and is updated for the next.
     pub(in crate::client) async fn attempt_watch(
         &self,
         spec: &RequestSpec<'_>,
-        failed: &mut Option<OriginId>,
+        route: &mut WatchRoute,
     ) -> Result<Answer> {
         let clock = &self.pool.timer.clock;
         let (mut race, pool) = (Race::new(self, spec), &self.pool);
-        race.start(failed.and_then(|it| pool.choose(spec.token, spec.kind, &[it], Need::Best)))
-            .await?;
+        let other =
+            route.failed.and_then(|it| pool.choose(spec.token, spec.kind, &[it], Need::Best));
+        race.start(other).await?;
         let mut flight = race.flights.pop().expect("the attempt was sent");
-        *failed = Some(flight.node);
+        let (link, failed) = (Arc::downgrade(&flight.link), Some(flight.node));
+        *route = WatchRoute { link, is_unanswered: true, failed };
         let outcome = loop {
             let check = Instant((clock.now().0 + 1).next_multiple_of(CHECK_NANOS));
             match self.within(check, async { Ok((&mut flight.receiver).await) }).await {
@@ -41,10 +52,11 @@ impl Client {
                 None => {}
             }
         };
+        route.is_unanswered = false;
         // The wait is no latency.
         race.began = clock.now();
         race.receive(&flight, outcome);
-        race.conclude(Ok(())).inspect(|_| *failed = None)
+        race.conclude(Ok(())).inspect(|_| route.failed = None)
     }
 
     /// Probes a silent connection. Returns whether its node is down, and another one is healthy.

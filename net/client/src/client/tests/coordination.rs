@@ -1,12 +1,13 @@
 //! Tests of `add`, `watch` and `lock`.
 
 use annulus_wire::OperationFlags;
-use annulus_wire::hello::{FEATURE_ADD, FEATURE_HEDGE, FEATURE_WATCH};
+use annulus_wire::hello::{FEATURE_ADD, FEATURE_COORDINATION, FEATURE_HEDGE, FEATURE_WATCH};
+use annulus_wire::internal::WatchKind;
 use futures_util::future::join_all;
 use futures_util::{FutureExt as _, StreamExt as _};
 
 use super::failover::until;
-use super::registers::{FEATURES, KEY, start};
+use super::registers::{COORDINATED, FEATURES, KEY, start};
 use super::*;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -44,6 +45,68 @@ fn add_returns_the_sum_and_is_not_resent_after_an_unknown_outcome() {
             .unwrap();
         assert_eq!(space.get(KEY).unwrap().unwrap(), b"12345678");
     }
+}
+
+#[test]
+fn add_is_repeated_once_a_later_hello_offers_the_feature() {
+    let (cluster, space) = start(FEATURES);
+    for node in &cluster.nodes {
+        node.store.new_features.store(FEATURE_COORDINATION, Ordering::SeqCst);
+    }
+    let client = space.asynchronous().client().clone();
+    block_on(client.list_namespaces(client.deadline(None))).unwrap();
+    until("all connections have the feature", || {
+        let links: Vec<_> = client.pool.lock().slots.links().map(|it| it.1.clone()).collect();
+        let now = client.pool.timer.clock.now();
+        links.iter().all(|it| client.pool.negotiate_features(it, now) && it.is_coordinating())
+    });
+    cluster.register().uncertain = 2;
+    assert_eq!([1, 2, 3].map(|delta| space.add(KEY, delta)), [Ok(1), Ok(3), Ok(6)]);
+    assert_eq!(cluster.register().writes, 4);
+}
+
+#[test]
+fn watch_skips_unchanged_replies_and_cancels_its_request() {
+    let (cluster, space) = start(COORDINATED);
+    space.put(KEY, b"v").unwrap();
+    cluster.register().early_replies = 1;
+    let mut watch = space.asynchronous().watch(KEY);
+    assert_eq!(value(block_on(watch.next())).unwrap(), b"v");
+    until("it waits", || {
+        assert!(watch.next().now_or_never().is_none());
+        cluster.register().watches == 1
+    });
+    drop(watch);
+    until("it is cancelled", || cluster.register().kinds.len() == 3);
+    let kinds = cluster.register().kinds.clone();
+    let WatchKind::Change { waiter } = kinds[0] else { panic!("{kinds:?}") };
+    assert_eq!(kinds[1..], [kinds[0], WatchKind::Cancel { waiter }]);
+}
+
+#[test]
+fn watch_polls_a_node_whose_table_is_full() {
+    let (cluster, space) = start(FEATURES);
+    let mut watch = space.watch(KEY);
+    assert_eq!(value(watch.next()), None);
+    cluster.register().watch_failure = Some(Status::BUSY);
+    cluster.register().set(Some(b"v"));
+    let next = std::thread::spawn(move || watch.next());
+    until("it has polled", || next.is_finished());
+    assert_eq!(value(next.join().unwrap()).unwrap(), b"v");
+}
+
+#[test]
+fn blocking_calls_wait_only_for_the_writes_of_their_own_thread() {
+    let (_cluster, space) = start(FEATURES);
+    let (ordered, late) = (space.asynchronous(), Some(10 * PATIENCE));
+    let options = WriteOptions { timeout: late, ..WriteOptions::default() };
+    let mut unanswered = Box::pin(ordered.put_with(b"never", b"v", &options));
+    assert!((&mut unanswered).now_or_never().is_none());
+    let delete =
+        |timeout| space.delete_with(b"never", &WriteOptions { timeout, ..WriteOptions::default() });
+    std::thread::scope(|scope| scope.spawn(|| delete(None)).join().unwrap()).unwrap();
+    let own = delete(Some(Duration::from_millis(20))).unwrap_err();
+    assert!(own.to_string().contains("waiting for earlier operations"), "{own}");
 }
 
 #[test]

@@ -119,19 +119,28 @@ fn each(
     Ok(())
 }
 
+/// What the end of a `with` block does if its lock was lost.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnLoss {
+    Warn,
+    Raise,
+}
+
 /// Options of a lock.
-pub(crate) fn lock(options: Option<&Bound<'_, PyDict>>) -> PyResult<LockOptions> {
-    let mut lock = LockOptions::default();
+pub(crate) fn lock(options: Option<&Bound<'_, PyDict>>) -> PyResult<(LockOptions, OnLoss)> {
+    let (mut lock, mut on_loss) = (LockOptions::default(), OnLoss::Warn);
     each(options, &mut |name, value| {
         match name {
             "ttl" => lock.ttl = seconds(name, value)?,
             "owner" => lock.owner = value.extract()?,
             "wait" => lock.wait = Some(seconds(name, value)?),
-            _ => return Err(unknown(name, "ttl, owner and wait")),
+            "raise_on_loss" if value.is_truthy()? => on_loss = OnLoss::Raise,
+            "raise_on_loss" => {}
+            _ => return Err(unknown(name, "ttl, owner, wait and raise_on_loss")),
         }
         Ok(())
     })?;
-    Ok(lock)
+    Ok((lock, on_loss))
 }
 
 /// Options of a read.

@@ -18,9 +18,9 @@ use crate::changes::Changes;
 use crate::errors::raised;
 use crate::exit::detach;
 use crate::keys::stored;
-use crate::locks::AsyncLock;
+use crate::locks::{Acquired, AsyncLock};
 use crate::pages::{Pages, Step, Yield};
-use crate::tasks::{Runner, lock};
+use crate::tasks::{OnClose, Runner, lock};
 use crate::update::Change;
 use crate::values::{Read, Written, from_json, only, optional};
 use crate::watch::Watch;
@@ -129,8 +129,8 @@ impl AsyncClient {
         done(py)
     }
 
-    /// Waits for unfinished writes, cancels unfinished reads, and closes the connections. Awaiting the
-    /// result is optional.
+    /// Waits for unfinished writes, cancels unfinished reads, releases the locks, and closes the connections.
+    /// Awaiting the result is optional.
     ///
     /// Unfinished writes block the event loop until they end. Leaving `async with` does not block it.
     fn close<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
@@ -340,23 +340,26 @@ impl AsyncNamespace {
     }
 
     /// Waits until a linearizable key is absent, and acquires it as a lock. Use the result as a context
-    /// manager. Locks are not reentrant, and waiters are not served in order.
+    /// manager. Locks are not reentrant. From format version 6, waiters are served in order.
     ///
     /// `ttl` is how long the lock outlives a crash, at least 2 seconds. `owner` is stored in the key, after a
     /// random ID. Raises `ConditionFailed` if the lock is still taken after `wait` seconds; 0 tries once.
-    #[pyo3(signature = (key, **options), text_signature = "($self, key, *, ttl=10, owner='', wait=None)")]
+    ///
+    /// Leaving the block after a loss logs a warning, or with `raise_on_loss` raises `LockLost`.
+    #[pyo3(signature = (key, **options), text_signature = "($self, key, *, ttl=10, owner='', wait=None, raise_on_loss=False)")]
     fn lock<'py>(
         &self,
         py: Python<'py>,
         key: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (key, options) =
+        let (key, (options, on_loss)) =
             (stored(&self.namespace, key)?.into_owned(), arguments::lock(options)?);
         let (namespace, runner) = (Arc::clone(&self.namespace), Arc::clone(&self.runner));
-        let lock = async move { namespace.lock(&key, &options).await.map(Arc::new) };
-        let call =
-            self.runner.start(py, lock, |py, lock| AsyncLock { runner, lock }.into_py_any(py))?;
+        let lock = async move { namespace.lock(&key, &options).await };
+        let call = self.runner.start_wait(py, OnClose::Cancel, lock, move |py, lock| {
+            AsyncLock { runner, acquired: Acquired::new(lock, on_loss) }.into_py_any(py)
+        })?;
         py.import("annulus._lock")?.call_method1("LockCall", (call.getattr("_future")?,))
     }
 

@@ -12,7 +12,7 @@ use crate::changes::Changes;
 use crate::errors::raised;
 use crate::exit::detach;
 use crate::keys::stored;
-use crate::locks::Lock;
+use crate::locks::{Acquired, Lock};
 use crate::pages::{Pages, Step, Yield};
 use crate::update::Change;
 use crate::values::{Read, Written, from_json, only, optional};
@@ -81,7 +81,7 @@ impl Client {
         self.client.set_login(arguments::login(login)?).map_err(|error| raised(py, &error))
     }
 
-    /// Closes the connections. Later calls raise `Unreachable`; calls in flight still finish.
+    /// Releases the locks, and closes the connections. Later calls raise `Unreachable`; calls in flight still finish.
     fn close(&self, py: Python<'_>) {
         detach(py, || block_on(self.client.close()));
     }
@@ -246,19 +246,21 @@ impl Namespace {
     }
 
     /// Waits until a linearizable key is absent, and acquires it as a lock. Use the result as a context
-    /// manager. Locks are not reentrant, and waiters are not served in order.
+    /// manager. Locks are not reentrant. From format version 6, waiters are served in order.
     ///
     /// `ttl` is how long the lock outlives a crash, at least 2 seconds. `owner` is stored in the key, after a
     /// random ID. Raises `ConditionFailed` if the lock is still taken after `wait` seconds; 0 tries once.
-    #[pyo3(signature = (key, **options), text_signature = "($self, key, *, ttl=10, owner='', wait=None)")]
+    ///
+    /// Leaving the block after a loss logs a warning, or with `raise_on_loss` raises `LockLost`.
+    #[pyo3(signature = (key, **options), text_signature = "($self, key, *, ttl=10, owner='', wait=None, raise_on_loss=False)")]
     fn lock<'py>(
         &self,
         py: Python<'py>,
         key: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Lock> {
-        let (key, options) = (stored(&self.namespace, key)?, arguments::lock(options)?);
-        wait(py, self.namespace.lock(&key, &options)).map(Lock)
+        let (key, (options, on_loss)) = (stored(&self.namespace, key)?, arguments::lock(options)?);
+        Ok(Lock(Acquired::new(wait(py, self.namespace.lock(&key, &options))?, on_loss)))
     }
 
     /// Returns the values of several keys in their order, with one round trip per shard.

@@ -56,6 +56,12 @@ create_exception!(
     Error,
     "The key has `count` concurrent values. `read` them, and `put` one value with `if_unchanged`."
 );
+create_exception!(
+    annulus,
+    LockLost,
+    Error,
+    "A lock is no longer held, so another client may have acquired it."
+);
 
 /// Why a call failed.
 pub(crate) enum Failure {

@@ -51,7 +51,7 @@ mod _annulus {
     use super::blocking::{Client, Namespace};
     #[pymodule_export]
     use super::errors::{
-        ConditionFailed, Error, MayBeApplied, NotStarted, Refused, Siblings, Unreachable,
+        ConditionFailed, Error, LockLost, MayBeApplied, NotStarted, Refused, Siblings, Unreachable,
     };
     #[pymodule_export]
     use super::locks::{AsyncLock, Lock};

@@ -58,7 +58,7 @@ impl Runner {
         work: impl Future<Output = Result<T, E>> + Send + 'static,
         finish: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.begin(py, OnClose::Cancel, work, finish)
+        Ok(self.begin(py, OnClose::Cancel, work, finish)?.0)
     }
 
     /// As [`Runner::start`], for a task that may change data.
@@ -68,7 +68,22 @@ impl Runner {
         work: impl Future<Output = Result<T, E>> + Send + 'static,
         finish: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.begin(py, OnClose::Complete, work, finish)
+        Ok(self.begin(py, OnClose::Complete, work, finish)?.0)
+    }
+
+    /// As [`Runner::start`], for a task that can wait without a limit. It is dropped as soon as its call is cancelled.
+    pub(crate) fn start_wait<'py, T: Send + 'static, E: Into<Failure> + Send + 'static>(
+        &self,
+        py: Python<'py>,
+        on_close: OnClose,
+        work: impl Future<Output = Result<T, E>> + Send + 'static,
+        finish: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (call, task) = self.begin(py, on_close, work, finish)?;
+        if let Some(task) = task {
+            call.getattr("_future")?.call_method1("add_done_callback", (task,))?;
+        }
+        Ok(call)
     }
 
     fn begin<'py, T: Send + 'static, E: Into<Failure> + Send + 'static>(
@@ -77,11 +92,11 @@ impl Runner {
         on_close: OnClose,
         work: impl Future<Output = Result<T, E>> + Send + 'static,
         finish: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
-    ) -> PyResult<Bound<'py, PyAny>> {
+    ) -> PyResult<(Bound<'py, PyAny>, Option<TaskHandle>)> {
         let event_loop = self.event_loop(py)?;
-        if self.is_closed.load(Ordering::Relaxed) {
-            let closed = Error::Unreachable { what: "this client is closed".to_owned() };
-            return completed_call(&event_loop, Err(raised(py, &closed)));
+        if self.is_closed() {
+            let result = if let OnClose::Return(result) = on_close { result } else { closed };
+            return Ok((completed_call(&event_loop, result(py))?, None));
         }
         let work = async move {
             let outcome = work.await;
@@ -94,8 +109,13 @@ impl Runner {
         let tasks = self.tasks_on(&event_loop)?;
         let future = event_loop.call_method0(intern!(py, "create_future"))?;
         let task = Task { work: Box::pin(work), future: future.clone().unbind(), on_close };
-        tasks.poll(py, tasks.next_id.fetch_add(1, Ordering::Relaxed), task)?;
-        call_of(&future)
+        let id = tasks.next_id.fetch_add(1, Ordering::Relaxed);
+        tasks.poll(py, id, task)?;
+        Ok((call_of(&future)?, Some(TaskHandle { tasks: Arc::downgrade(&tasks), id })))
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
     }
 
     /// A `Call` that is already complete.
@@ -115,7 +135,7 @@ impl Runner {
             return Vec::new();
         };
         let pending = lock(&tasks.pending);
-        let writes = pending.values().filter(|task| task.on_close == OnClose::Complete);
+        let writes = pending.values().filter(|task| matches!(task.on_close, OnClose::Complete));
         writes.map(|task| task.future.clone_ref(py)).collect()
     }
 
@@ -186,10 +206,38 @@ struct Task {
 }
 
 /// What happens to an unfinished task when its client is closed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum OnClose {
+#[derive(Clone, Copy)]
+pub(crate) enum OnClose {
     Cancel,
     Complete,
+    /// The call ends with this result.
+    Return(fn(Python<'_>) -> PyResult<Py<PyAny>>),
+}
+
+/// The result of a call on a closed client.
+pub(crate) fn closed(py: Python<'_>) -> PyResult<Py<PyAny>> {
+    Err(raised(py, &Error::Unreachable { what: "this client is closed".to_owned() }))
+}
+
+/// The done callback of a task's future, which drops the task.
+#[pyclass(frozen, module = "annulus")]
+struct TaskHandle {
+    tasks: Weak<Tasks>,
+    id: u64,
+}
+
+#[pymethods]
+impl TaskHandle {
+    fn __call__(&self, future: &Bound<'_, PyAny>) -> PyResult<()> {
+        let tasks = self.tasks.upgrade().filter(|it| it.inbox.is_of_this_process());
+        let Some(tasks) = tasks else { return Ok(()) };
+        tasks.resume(future.py(), self.id)?;
+        if tasks.is_abandoned.load(Ordering::Relaxed) {
+            // The loop may have no task left.
+            tasks.inbox.ring();
+        }
+        Ok(())
+    }
 }
 
 /// Runs tasks to their end on the calling thread. If a signal handler raises an exception, the rest are cancelled.
@@ -252,10 +300,11 @@ impl Tasks {
             event_loop.call_method1("remove_reader", (self.signal.as_raw_fd(),))?;
             let (py, mut writes) = (event_loop.py(), Vec::new());
             for task in pending.into_values() {
-                if task.on_close == OnClose::Complete && !is_done(task.future.bind(py))? {
-                    writes.push(task);
-                } else {
-                    task.future.call_method0(py, "cancel")?;
+                match task.on_close {
+                    _ if is_done(task.future.bind(py))? => {}
+                    OnClose::Cancel => _ = task.future.call_method0(py, "cancel")?,
+                    OnClose::Complete => writes.push(task),
+                    OnClose::Return(result) => complete(task.future.bind(py), result(py))?,
                 }
             }
             if !writes.is_empty() {
@@ -273,6 +322,7 @@ impl Tasks {
             Poll::Pending if self.is_closed.load(Ordering::Relaxed) => match task.on_close {
                 OnClose::Cancel => _ = task.future.call_method0(py, "cancel")?,
                 OnClose::Complete => run_to_end(py, vec![task])?,
+                OnClose::Return(result) => complete(task.future.bind(py), result(py))?,
             },
             Poll::Pending => _ = lock(&self.pending).insert(id, task),
         }

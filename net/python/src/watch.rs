@@ -9,7 +9,7 @@ use pyo3::IntoPyObjectExt as _;
 use pyo3::prelude::*;
 
 use crate::reader::{Lease, Slot};
-use crate::tasks::{Runner, lock};
+use crate::tasks::{OnClose, Runner, lock};
 use crate::values::Read;
 use crate::wait::wait;
 
@@ -67,6 +67,8 @@ impl NextState {
     fn __call__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         let mut lease = Lease::take(&self.slot, "watch")?;
         let next = async move { lease.reader().next_state().await };
-        self.runner.start(py, next, |py, state| Read::new(py, &state)?.into_py_any(py))
+        self.runner.start_wait(py, OnClose::Cancel, next, |py, state| {
+            Read::new(py, &state)?.into_py_any(py)
+        })
     }
 }

@@ -602,8 +602,49 @@ class Coordination(unittest.TestCase):
         self.assertEqual((lock.held, self.keys.get("k")), (False, None))
 
     def test_lock_is_lost_while_the_node_is_paused(self) -> None:
-        with self.keys.lock("k", ttl=2) as lock, server_paused():
+        with self.assertLogs("annulus", "WARNING"), self.keys.lock("k", ttl=2) as lock, server_paused():
             self.assertTrue(lock.wait_lost(1.3))
+            self.assertRaises(annulus.LockLost, lock.check)
+
+    def test_close_releases_locks_and_their_blocks_report_the_loss(self) -> None:
+        with self.keys.lock("k", raise_on_loss=True) as lock:
+            lock.check()
+            lock.release()
+        with connect() as db, self.assertRaises(annulus.LockLost):
+            with db.namespace(self.keys.name).lock("k", ttl=600, raise_on_loss=True):
+                db.close()
+        self.assertIsNone(self.keys.get("k"))
+
+        async def run() -> None:
+            db = await async_client().connect()
+            with self.assertRaises(annulus.LockLost):
+                async with (await db.namespace(self.keys.name)).lock("k", ttl=600, raise_on_loss=True) as lock:
+                    loss = lock.wait_lost()
+                    await db.close()
+            self.assertTrue(await loss)
+
+        asyncio.run(run())
+        self.assertIsNone(self.keys.get("k"))
+
+    def test_lock_whose_task_is_cancelled_at_any_step_is_released(self) -> None:
+        async def work(keys: annulus.AsyncNamespace) -> annulus.AsyncLock:
+            return await keys.lock("k", ttl=600)
+
+        async def test(keys: annulus.AsyncNamespace) -> None:
+            call = keys.lock("late", ttl=600)
+            # The task is cancelled after the call has ended, but before it has received the lock.
+            call.add_done_callback(lambda _: kept[0].cancel())
+            kept = [asyncio.ensure_future(call)]
+            await asyncio.wait(kept)
+            for step in range(30):
+                kept.append(asyncio.ensure_future(work(keys)))
+                await asyncio.sleep(step / 10_000)
+                if not kept[-1].cancel():
+                    await kept[-1].result().release()
+            for key in ("late", "k"):
+                await keys.lock(key, wait=PATIENCE)
+
+        self.run_async(test)
 
     def test_lock_passes_between_tasks_and_not_to_a_cancelled_one(self) -> None:
         tokens: list[int] = []

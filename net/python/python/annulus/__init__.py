@@ -28,6 +28,7 @@ __all__ = [
     "Delete",
     "Error",
     "Lock",
+    "LockLost",
     "MayBeApplied",
     "Namespace",
     "NotStarted",

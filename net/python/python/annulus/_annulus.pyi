@@ -31,6 +31,7 @@ __all__ = [
     "ConditionFailed",
     "Error",
     "Lock",
+    "LockLost",
     "MayBeApplied",
     "Namespace",
     "NotStarted",
@@ -102,6 +103,9 @@ class Siblings(Error):
     """The key has `count` concurrent values. `read` them, and `put` one value with `if_unchanged`."""
 
     count: int
+
+class LockLost(Error):
+    """A lock is no longer held, so another client may have acquired it."""
 
 @final
 class Version:
@@ -194,6 +198,9 @@ class Lock:
     @property
     def held(self) -> bool:
         """Whether the lock is still held. If renewals fail, this becomes false before the key expires."""
+
+    def check(self) -> None:
+        """Raises `LockLost` unless the lock is still held."""
 
     def wait_lost(self, timeout: Optional[_Seconds] = None) -> bool:
         """Waits until the lock is lost or released, or for `timeout` seconds. Returns `not held`."""
@@ -334,12 +341,22 @@ class Namespace:
         The iterator has no end, and waits through failovers and outages.
         """
 
-    def lock(self, key: _Key, *, ttl: _Seconds = 10, owner: str = "", wait: Optional[_Seconds] = None) -> Lock:
+    def lock(
+        self,
+        key: _Key,
+        *,
+        ttl: _Seconds = 10,
+        owner: str = "",
+        wait: Optional[_Seconds] = None,
+        raise_on_loss: bool = False,
+    ) -> Lock:
         """Waits until a linearizable key is absent, and acquires it as a lock. Use the result as a context
-        manager. Locks are not reentrant, and waiters are not served in order.
+        manager. Locks are not reentrant. From format version 6, waiters are served in order.
 
         `ttl` is how long the lock outlives a crash, at least 2 seconds. `owner` is stored in the key, after a
         random ID. Raises `ConditionFailed` if the lock is still taken after `wait` seconds; 0 tries once.
+
+        Leaving the block after a loss logs a warning, or with `raise_on_loss` raises `LockLost`.
         """
 
     def get_many(
@@ -480,7 +497,9 @@ class Client:
         the login, the client prints a warning and keeps its connections to that node.
         """
     def close(self) -> None:
-        """Closes the connections. Later calls raise `Unreachable`; calls in flight still finish."""
+        """Releases the locks, and closes the connections. Later calls raise `Unreachable`; calls in flight still
+        finish.
+        """
     def __enter__(self) -> Client: ...
     def __exit__(self, *_raised: object) -> None: ...
 
@@ -500,11 +519,17 @@ class AsyncLock:
     def held(self) -> bool:
         """Whether the lock is still held. If renewals fail, this becomes false before the key expires."""
 
+    def check(self) -> None:
+        """Raises `LockLost` unless the lock is still held."""
+
     def wait_lost(self, timeout: Optional[_Seconds] = None) -> Call[bool]:
         """Waits until the lock is lost or released, or for `timeout` seconds. Returns `not held`."""
 
     def release(self) -> Call[None]:
         """Releases the lock, unless it was lost or released before. After an `Error`, the key expires."""
+
+    def _abandon(self) -> None: ...
+    def _report_loss(self, has_raised: bool) -> None: ...
 
 @final
 class AsyncNamespace:
@@ -641,12 +666,22 @@ class AsyncNamespace:
         The iterator has no end, and waits through failovers and outages.
         """
 
-    def lock(self, key: _Key, *, ttl: _Seconds = 10, owner: str = "", wait: Optional[_Seconds] = None) -> LockCall:
+    def lock(
+        self,
+        key: _Key,
+        *,
+        ttl: _Seconds = 10,
+        owner: str = "",
+        wait: Optional[_Seconds] = None,
+        raise_on_loss: bool = False,
+    ) -> LockCall:
         """Waits until a linearizable key is absent, and acquires it as a lock. Use the result as a context
-        manager. Locks are not reentrant, and waiters are not served in order.
+        manager. Locks are not reentrant. From format version 6, waiters are served in order.
 
         `ttl` is how long the lock outlives a crash, at least 2 seconds. `owner` is stored in the key, after a
         random ID. Raises `ConditionFailed` if the lock is still taken after `wait` seconds; 0 tries once.
+
+        Leaving the block after a loss logs a warning, or with `raise_on_loss` raises `LockLost`.
         """
 
     def get_many(
@@ -781,8 +816,8 @@ class AsyncClient:
         optional.
         """
     def close(self) -> Awaitable[None]:
-        """Waits for unfinished writes, cancels unfinished reads, and closes the connections. Awaiting the
-        result is optional.
+        """Waits for unfinished writes, cancels unfinished reads, releases the locks, and closes the connections.
+        Awaiting the result is optional.
 
         Unfinished writes block the event loop until they end. Leaving `async with` does not block it.
         """

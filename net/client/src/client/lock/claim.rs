@@ -9,15 +9,18 @@
 )]
 
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use annulus_model::Instant;
-use annulus_wire::fields::{Condition, Version};
+use annulus_model::{Instant, Token};
+use annulus_wire::fields::Condition;
+use annulus_wire::status::Status;
 use futures_channel::oneshot;
 
 use super::LockOptions;
 use crate::client::latch::Latch;
+use crate::client::order::{Intent, OrderGuard};
 use crate::client::persistent::NEVER;
 use crate::client::pool::system_random;
 use crate::client::threads::{lock, push_waiter};
@@ -31,6 +34,8 @@ use crate::lease::{Action, Clocks, Lease, LeaseOptions, Outcome};
 const LOSS_CHECK_NANOS: u64 = 200_000_000;
 /// The same for a renewal that has become due.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
+/// Most writes of waiting calls in flight, so that renewals find room in the nodes' windows.
+const ACQUIRING_WRITES_MAX: u64 = 128;
 /// How long the clean-up waits for the reply to CANCEL.
 const CANCEL_WAIT: Duration = Duration::from_millis(250);
 
@@ -264,6 +269,11 @@ impl Task {
                 }
             }
             Action::Put { condition, deadline } => {
+                let Some(_turn) = self.wait_for_write(deadline).await else {
+                    self.error =
+                        Error::not_started(Status::BUSY, "the client is acquiring too many locks");
+                    return Ok(Outcome::NotStarted { retry_after_nanos: 0 });
+                };
                 let options =
                     WriteOptions { condition, timeout: timeout(deadline), ..Default::default() };
                 return Box::pin(self.put(options.with_ttl(self.ttl))).await;
@@ -288,20 +298,30 @@ impl Task {
         Ok(Outcome::StillWaiting)
     }
 
+    /// Keeps the writes of waiting calls from delaying the client's renewals. `None`: try again later.
+    async fn wait_for_write(&self, deadline: Instant) -> Option<Option<OrderGuard>> {
+        static NEXT_QUEUE: AtomicU64 = AtomicU64::new(0);
+        let client = &self.namespace.client;
+        let now = client.pool.timer.clock.now();
+        if now >= self.limit || !self.claim.with_lease(|lease, _| lease.is_acquiring()) {
+            return Some(None);
+        }
+        if !client.pool.is_coordinating() {
+            // A release wakes all waiters, and a connection runs the writes of a key one at a time.
+            return client
+                .try_turn(self.namespace.identity.order_key(&self.key), deadline)
+                .map(Some);
+        }
+        let queue = Token(NEXT_QUEUE.fetch_add(1, Ordering::Relaxed) % ACQUIRING_WRITES_MAX);
+        let turn = client.enter_queue(queue, Intent::Write, None, deadline);
+        let until = now.after_nanos(deadline.nanos_since(now) / 2).min(self.limit);
+        let has_turn = client.wait_for_turn(&turn, until).await.is_ok();
+        (has_turn || until == self.limit).then_some(Some(turn))
+    }
+
     async fn put(&mut self, options: WriteOptions) -> Result<Outcome> {
         let Task { namespace, key, .. } = &*self;
         let client = &namespace.client;
-        // Without a queue, a release wakes all waiters. A connection runs the writes of a key one at a time, so they
-        // would delay their winner's renewal.
-        let is_limited = !client.pool.is_coordinating()
-            && client.pool.timer.clock.now() < self.limit
-            && self.claim.with_lease(|lease, _| lease.is_acquiring());
-        let turn = is_limited
-            .then(|| client.try_turn(namespace.identity.order_key(key), client.deadline(None)));
-        if let Some(None) = turn {
-            self.error = Error::ConditionFailed { current: Version::default(), context: None };
-            return Ok(Outcome::NotStarted { retry_after_nanos: 0 });
-        }
         let written = namespace.put_with(key, &self.value, &options).await?;
         // The write may have followed the name to a namespace of another mode.
         let checked = namespace.require_linearizable(client, "lock", client.deadline(None)).await;

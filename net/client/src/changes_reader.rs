@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 
 use annulus_model::{NamespaceId, RecordRef, Timestamp, Token, TokenRange};
 use annulus_wire::changes::{
-    ChangesHead, ChangesRequest, EXCEPTIONS, Exceptions, PRESENT, RANGES_MAX, RingPosition,
-    Watermark, divide_ranges, push_range,
+    ChangesHead, ChangesRequest, EXCEPTIONS, Exceptions, MAJORITY, PRESENT, RANGES_MAX,
+    RingPosition, Watermark, divide_ranges, push_range,
 };
 use annulus_wire::codec::Malformed;
 
@@ -80,6 +80,8 @@ struct Lane {
     lacks_present: bool,
     /// Whether its last request has the flag [`PRESENT`].
     requests_present: bool,
+    /// The same for [`EXCEPTIONS`].
+    requests_exceptions: bool,
     has_ended_pass: bool,
     slowest_node: u32,
 }
@@ -152,7 +154,8 @@ pub struct ChangesReader {
     present: Timestamp,
     /// A request has failed. [`PRESENT`] needs every node, so all lanes then deliver one pass of records first.
     defers_present: bool,
-    allows_missing_nodes: bool,
+    /// None, [`EXCEPTIONS`], or that and [`MAJORITY`].
+    exception_flags: u16,
     /// The nodes that `present` may leave out.
     left_out: Vec<u32>,
 }
@@ -174,6 +177,7 @@ impl ChangesReader {
             pass: None,
             lacks_present: until == Until::CaughtUp,
             requests_present: false,
+            requests_exceptions: false,
             has_ended_pass: false,
             slowest_node: 0,
         };
@@ -186,16 +190,49 @@ impl ChangesReader {
             last_id: 0,
             present: Timestamp::ZERO,
             defers_present: false,
-            allows_missing_nodes: false,
+            exception_flags: 0,
             left_out: Vec::new(),
         }
     }
 
     /// Makes the reader continue, and end, without the writes of nodes that are missing. `known`: the exceptions that
-    /// came with its first watermark. Call it before the first request.
+    /// came with its first watermark. After the first reply, they must be the default.
     pub fn allow_missing_nodes(&mut self, known: Exceptions) {
-        self.allows_missing_nodes = true;
+        self.exception_flags = EXCEPTIONS;
         self.lanes.values_mut().for_each(|lane| lane.since.exceptions = known);
+    }
+
+    /// Makes the reader of a linearizable namespace continue, and end, with a majority of the replicas. It still receives
+    /// every acknowledged write. Requires the feature `COORDINATION`. `known` is as for
+    /// [`ChangesReader::allow_missing_nodes`].
+    pub fn use_majority(&mut self, known: Exceptions) {
+        self.allow_missing_nodes(known);
+        self.exception_flags |= MAJORITY;
+    }
+
+    /// Reverts [`ChangesReader::allow_missing_nodes`] or [`ChangesReader::use_majority`], for a node that refuses it.
+    pub fn require_all_nodes(&mut self) {
+        (self.exception_flags, self.left_out) = (0, Vec::new());
+        for lane in self.lanes.values_mut() {
+            lane.since.exceptions = Exceptions::default();
+            lane.pass.iter_mut().for_each(|pass| pass.progress.exceptions = Exceptions::default());
+            // The earlier replies may have left out nodes.
+            (lane.lacks_present, lane.requests_present) = (self.until == Until::CaughtUp, false);
+        }
+    }
+
+    /// Makes a reader that has caught up continue as one of [`Until::Stopped`], from the same positions.
+    pub(crate) fn continue_following(&mut self) {
+        (self.until, self.left_out) = (Until::Stopped, Vec::new());
+    }
+
+    pub(crate) fn has_exceptions(&self) -> bool {
+        self.exception_flags != 0
+    }
+
+    /// Whether the last request of a lane has the flag [`EXCEPTIONS`].
+    pub(crate) fn has_requested_exceptions(&self, id: LaneId) -> bool {
+        self.lanes.get(&id).is_some_and(|lane| lane.requests_exceptions)
     }
 
     /// Lowers the target size of pages, in bytes.
@@ -256,15 +293,14 @@ impl ChangesReader {
         lane.state = LaneState::InFlight;
         let (from, after) =
             lane.pass.as_ref().map_or((Token::MIN, Vec::new()), |it| (it.from, it.after.clone()));
-        let (flags, after) = match self.allows_missing_nodes {
-            true => (EXCEPTIONS, lane.since.exceptions.before(&after)),
-            false => (0, after),
-        };
+        lane.requests_exceptions = self.exception_flags != 0;
+        let after =
+            if lane.requests_exceptions { lane.since.exceptions.before(&after) } else { after };
         let request = ChangesRequest {
             namespace: self.namespace,
             wait_ms: WAIT_MS,
             bytes_max: share.max(PAGE_SIZE_MIN).min(self.page_size_max),
-            flags: flags | if lane.requests_present { PRESENT } else { 0 },
+            flags: self.exception_flags | if lane.requests_present { PRESENT } else { 0 },
             since: lane.since.watermark,
             position: lane.position,
             from,
@@ -318,10 +354,11 @@ impl ChangesReader {
     }
 
     fn apply<'a>(&mut self, id: LaneId, body: &'a [u8]) -> Result<Vec<RecordRef<'a>>, Malformed> {
-        let (exceptions, body) = match self.allows_missing_nodes {
+        let (exceptions, body) = match self.has_requested_exceptions(id) {
             true => Exceptions::split(body)?,
             false => (Exceptions::default(), body),
         };
+        let exceptions = if self.has_exceptions() { exceptions } else { Exceptions::default() };
         let (head, page) = ChangesHead::decode(body, self.namespace)?;
         let lane = self.lanes.get_mut(&id).ok_or(Malformed("reply without a request"))?;
         let (unserved, served) = divide_ranges(&lane.ranges, &head.unserved);

@@ -2,8 +2,8 @@
 //!
 //! [`Client`] is asynchronous and runs on any executor: its own threads do the I/O and wake its
 //! futures. [`BlockingClient`] is the same without `async`. Both are cheap to clone and share
-//! their connections. A client uses three threads whatever the size of the cluster, and one for locks. It opens
-//! connections on demand, up to [a limit](Client::set_connections_max).
+//! their connections. A client uses three threads whatever the size of the cluster, and one each for locks and
+//! mirrors. It opens connections on demand, up to [a limit](Client::set_connections_max).
 //!
 //! Invariants: a request that may have been applied is never resent unless that is harmless; no
 //! operation outlives its deadline; every error reports whether the request may have been applied
@@ -36,6 +36,7 @@ mod lock_pool;
 mod login;
 mod map;
 mod metrics;
+mod mirror;
 mod modes;
 mod namespace;
 mod nodes;
@@ -86,6 +87,9 @@ pub use items::{DeleteRangeError, Items, item_key, split_item_key};
 pub use lock::{BlockingLock, Lock, LockOptions};
 pub use login::parse_url;
 pub use metrics::ClientMetrics;
+pub use mirror::{
+    BlockingMirrorChanges, Mirror, MirrorChange, MirrorChanges, MirrorEntry, MirrorOptions,
+};
 pub use namespace::{Namespace, Resolver};
 pub use page_stream::PageStream;
 pub use range::{Item, RangeOptions, RangeReader};
@@ -210,8 +214,8 @@ impl Client {
     }
 
     /// Closes the connections of this client, its clones and its namespaces. Operations in flight
-    /// keep their connections until they end; later operations fail with [`Error::Unreachable`], as do watches.
-    /// Locks are lost at once. The call then releases those of this process, for at most one
+    /// keep their connections until they end; later operations fail with [`Error::Unreachable`], as do watches
+    /// and mirrors. Locks are lost at once. The call then releases those of this process, for at most one
     /// [timeout](ClientOptions::timeout).
     ///
     /// Dropping the last of these handles closes the connections too.
@@ -219,6 +223,8 @@ impl Client {
         let mut closing: Vec<_> = self.owner.pools().flat_map(Pool::close).collect();
         if let Some(own) = self.owner.pools().find(|pool| pool.process.is_current()) {
             closing.extend(own.close_locks().await);
+            // The mirrors then report their end.
+            let _ = own.mirror_tasks.idle().await;
         }
         for socket in closing {
             let _ = socket.await;

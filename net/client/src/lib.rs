@@ -109,7 +109,7 @@
 //! ```
 //!
 //! A linearizable namespace also offers [counters](Namespace::add), [watches](Namespace::watch) and
-//! [locks](Namespace::lock).
+//! [locks](Namespace::lock). A [`Mirror`] keeps a local copy of the keys under a prefix.
 //!
 //! # Authentication and TLS
 //!
@@ -129,6 +129,7 @@ mod client;
 #[cfg_attr(doc, doc(hidden))]
 pub mod client_connection;
 mod compat;
+mod expiry;
 mod hedging;
 mod lease;
 mod shares;
@@ -151,6 +152,9 @@ pub use client::{
     Sibling, Tls, WriteOptions, Written, block_on, item_key, split_item_key,
 };
 pub use client::{BlockingLock, BlockingWatch, Lock, LockOptions, Watch};
+pub use client::{
+    BlockingMirrorChanges, Mirror, MirrorChange, MirrorChanges, MirrorEntry, MirrorOptions,
+};
 pub use client::{ChangeBatch, ChangeBatches, ChangeFeed, ChangesOptions, Cursor, InvalidCursor};
 pub use client::{ClientMetrics, PageStream, parse_url};
 #[doc(hidden)]
@@ -159,6 +163,7 @@ pub use compat::UnreachableCause;
 /// For the simulation of Annulus. It can change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::expiry::{Consumer, ExpiryTracker, Finding};
     pub use crate::hedging::{
         Answer, Call, Connection, Cost, Destination, HedgeOptions, Hedger, NoRetry, Pause, Plan,
         Retry, RetryWindow, Route, Step, Subject, replica_set,

@@ -1,4 +1,4 @@
-//! Runs the futures that must continue while the application polls nothing: those of locks.
+//! Runs the futures that must continue while the application polls nothing: those of locks, or of mirrors.
 //!
 //! Invariant: each kind of work has at most one thread. It starts with the first future, and ends with the client.
 

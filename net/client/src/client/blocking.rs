@@ -333,9 +333,9 @@ type Writing = Pin<Box<dyn Future<Output = Result<Written>> + Send>>;
 /// order of the writes. Writes to the same key are executed in that order, one at a time.
 ///
 /// A write that waits for an earlier one proceeds only during a call of the pipeline, and the
-/// client's asynchronous operations and this thread's blocking ones on its key wait for it. Call [`Pipeline::finish_one`] until it returns
-/// `None` before you wait for something else. Dropping a pipeline waits for its writes, and logs a
-/// warning if some of them fail.
+/// client's asynchronous operations and this thread's blocking ones on its key wait for it.
+/// Call [`Pipeline::finish_one`] until it returns `None` before you wait for something else. Dropping a
+/// pipeline waits for its writes, and logs a warning if some of them fail.
 pub struct Pipeline<T> {
     namespace: Namespace,
     depth: usize,

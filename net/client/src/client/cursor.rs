@@ -43,10 +43,16 @@ impl Cursor {
     }
 
     /// The IDs of the nodes whose writes above [`Cursor::timestamp`] the reader may lack, although it has later writes of
-    /// the other nodes. Empty without [`ChangesOptions::allow_missing_nodes`](crate::ChangesOptions::allow_missing_nodes).
+    /// the other nodes. Empty without [`ChangesOptions::allow_missing_nodes`](crate::ChangesOptions::allow_missing_nodes),
+    /// except in a linearizable namespace. There, a majority has supplied the acknowledged writes of those nodes.
     #[must_use]
     pub fn missing_nodes(&self) -> &[u32] {
         self.exceptions.nodes()
+    }
+
+    /// The timestamp up to which the reader has the writes of the nodes that are not missing.
+    pub(super) fn reach(&self) -> Timestamp {
+        self.exceptions.reach(self.timestamp())
     }
 
     /// Whether a reader with this prefix may continue from it: its own reader had the same prefix, or a shorter one.
@@ -77,7 +83,7 @@ impl Cursor {
             return String::new();
         }
         let nodes: Vec<String> = self.missing_nodes().iter().map(u32::to_string).collect();
-        let text = format!("-{:x}-{}", self.exceptions.reach(self.timestamp()).0, nodes.join("."));
+        let text = format!("-{:x}-{}", self.reach().0, nodes.join("."));
         format!("{text}-{:08x}", crc::append(crc::of(&self.rest()), text.as_bytes()))
     }
 

@@ -1,4 +1,4 @@
-//! What watches and locks share: they have no deadline, and continue through every temporary failure.
+//! What watches, locks and mirrors share: they have no deadline, and continue through every temporary failure.
 //!
 //! Invariant: such a call ends when its client is closed.
 

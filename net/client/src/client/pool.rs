@@ -67,6 +67,8 @@ pub(crate) struct Pool {
     /// Ends the calls that have no deadline.
     pub(super) closed: Latch,
     pub(super) lock_tasks: Background,
+    /// On another thread, so that a large copy delays no renewal.
+    pub(super) mirror_tasks: Background,
     /// See `lock_pool.rs`. Locked before `state`.
     pub(super) lock_client: Mutex<Option<Client>>,
     state: Mutex<State>,
@@ -199,6 +201,7 @@ impl Pool {
             is_closed: AtomicBool::new(false),
             closed: Latch::default(),
             lock_tasks: Background::new("annulus-locks"),
+            mirror_tasks: Background::new("annulus-mirrors"),
             lock_client: Mutex::default(),
             retry: Mutex::new(retry),
             order: Arc::default(),

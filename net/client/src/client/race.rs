@@ -34,6 +34,9 @@ use crate::hedging::{Answer, Call, NoRetry, Step, Subject};
 /// Most unanswered attempts of a request that leaves nodes that are down.
 const FLIGHTS_MAX: usize = 3;
 
+/// While a node holds the request of a feed on purpose, its connection is probed after this much silence, in nanoseconds.
+const FEED_SILENCE_NANOS: u64 = 300_000_000;
+
 /// A request, and what decides how it may be resent.
 pub(super) struct RequestSpec<'a> {
     pub(super) token: Option<Token>,
@@ -205,6 +208,13 @@ impl<'a> Race<'a> {
     fn fail_over(&mut self) {
         let (pool, now, spec) = (&self.client.pool, self.now(), self.spec);
         for flight in self.flights.iter_mut().filter(|it| it.alarm <= now) {
+            let may_wait = now.nanos_since(flight.sent) < spec.request.wait_nanos();
+            let probe_at =
+                may_wait.then(|| flight.link.received_at().after_nanos(FEED_SILENCE_NANOS));
+            if let Some(alarm) = probe_at.filter(|at| now < *at) {
+                (flight.alarm, flight.is_overdue) = (alarm, false);
+                continue;
+            }
             let overdue = pool.overdue(flight.node, &flight.link, flight.kind, flight.sent);
             (flight.alarm, flight.is_overdue) =
                 (now.after_nanos(overdue.must_recheck), overdue.elsewhere);
@@ -223,7 +233,11 @@ impl<'a> Race<'a> {
             && check_feature(spec.request, &chosen.link).is_ok()
         {
             let plan = self.plan(&mut pool.lock(), &chosen, now);
-            let _ = plan.filter(|_| pool.retry().take()).map(|plan| self.send(plan, &chosen));
+            // A feed does not use the budget.
+            let is_free = matches!(spec.request, Outgoing::Changes(_));
+            let _ = plan
+                .filter(|_| is_free || pool.retry().take())
+                .map(|plan| self.send(plan, &chosen));
         }
     }
 

@@ -7,6 +7,7 @@ mod addresses;
 mod causes;
 mod coordination;
 pub(super) mod failover;
+mod feeds;
 #[path = "../../../src/server_connection/tests/fixtures.rs"]
 mod fixtures;
 mod hedging;
@@ -104,6 +105,7 @@ struct Store {
     new_features: AtomicU64,
     /// The flags of the single puts.
     put_flags: Mutex<Vec<annulus_wire::OperationFlags>>,
+    feed: Mutex<feeds::Feed>,
     /// Drain all connections at their next request.
     drain: AtomicBool,
 }
@@ -449,7 +451,7 @@ fn handle(
             }
             replies.page(ticket, page, None);
         }
-        Request::Changes(_) => replies.failure(ticket, &Failure::new(Status::NO_FEED, "no feed")),
+        Request::Changes(body) => store.feed.lock().unwrap().handle(replies, ticket, body),
         Request::Stats => replies.json(ticket, br#"{"gets":1}"#.to_vec()),
         Request::Admin(admin) if admin.command == "fail" => {
             replies.failure(ticket, &Failure::new(Status::FAILED, "no such thing"));

@@ -12,7 +12,7 @@ use annulus_wire::operation::Operation;
 use annulus_wire::request::Outgoing;
 use annulus_wire::status::Status;
 
-use super::{Flight, Race};
+use super::{FEED_SILENCE_NANOS, Flight, Race};
 use crate::client::choice::Need;
 use crate::client::health::Kind;
 use crate::client::link::Link;
@@ -161,7 +161,9 @@ impl Race<'_> {
             node: chosen.node,
             number: self.call.note_sent(plan, Arc::downgrade(&chosen.link), id, sent),
             sent,
-            alarm: sent.after_nanos(chosen.bound).after_nanos(request.wait_nanos()),
+            alarm: sent
+                .after_nanos(chosen.bound)
+                .after_nanos(request.wait_nanos().min(FEED_SILENCE_NANOS)),
             is_overdue: false,
             // The bound follows all requests to the node, and most of them may be faster than this one.
             kind: if self.call.may_take(chosen.bound) { Kind::Long } else { spec.kind },

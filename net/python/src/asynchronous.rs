@@ -19,8 +19,9 @@ use crate::errors::raised;
 use crate::exit::detach;
 use crate::keys::stored;
 use crate::locks::{Acquired, AsyncLock};
+use crate::mirror::{self, MirrorHandle};
 use crate::pages::{Pages, Step, Yield};
-use crate::tasks::{OnClose, Runner, lock};
+use crate::tasks::{OnClose, Runner, closed, lock};
 use crate::update::Change;
 use crate::values::{Read, Written, from_json, only, optional};
 use crate::watch::Watch;
@@ -346,7 +347,8 @@ impl AsyncNamespace {
     /// random ID. Raises `ConditionFailed` if the lock is still taken after `wait` seconds; 0 tries once.
     ///
     /// Leaving the block after a loss logs a warning, or with `raise_on_loss` raises `LockLost`.
-    #[pyo3(signature = (key, **options), text_signature = "($self, key, *, ttl=10, owner='', wait=None, raise_on_loss=False)")]
+    #[pyo3(signature = (key, **options), text_signature = "($self, key, *, ttl=10, owner='', wait=None, \
+        raise_on_loss=False)")]
     fn lock<'py>(
         &self,
         py: Python<'py>,
@@ -434,7 +436,11 @@ impl AsyncNamespace {
     /// Iterates over the batches of the change feed, from the cursor `since` or with a full copy. Without
     /// `follow` it ends with a cursor that covers every write acknowledged before it began. Raises `Refused`
     /// with a status that begins with `CURSOR_` if a new full copy is required.
-    #[pyo3(signature = (*, since=None, follow=false, prefix=None, allow_missing_nodes=false))]
+    ///
+    /// With `follow` it waits through outages. With `expiry` it reports each expiry as a delete whose `expired` is
+    /// true, and omits renewals: puts with a TTL that repeat the value of a put with a TTL. With both `expiry` and
+    /// `since`, it first reads a full copy to find the keys that can expire.
+    #[pyo3(signature = (*, since=None, follow=false, prefix=None, allow_missing_nodes=false, expiry=false))]
     fn changes<'py>(
         &self,
         py: Python<'py>,
@@ -442,9 +448,33 @@ impl AsyncNamespace {
         follow: bool,
         prefix: Option<&Bound<'_, PyAny>>,
         allow_missing_nodes: bool,
+        expiry: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        Changes::open(&self.namespace, since, follow, prefix, allow_missing_nodes)?
+        Changes::open(&self.namespace, since, follow, prefix, allow_missing_nodes, expiry)?
             .on(py, &self.runner)
+    }
+
+    /// Copies the keys that begin with `prefix`, and keeps the copy current in the background. The namespace
+    /// needs a change feed. With ordered items, the prefix applies to the group.
+    ///
+    /// Returns when the mirror contains every write that was acknowledged before the call. It waits through outages,
+    /// or raises `NotStarted` after `timeout` seconds. In an `lww` namespace, the first copy and the staleness also wait
+    /// for a crashed node, unless `allow_missing_nodes` is true.
+    #[pyo3(signature = (prefix=None, *, timeout=None, allow_missing_nodes=false))]
+    fn mirror<'py>(
+        &self,
+        py: Python<'py>,
+        prefix: Option<&Bound<'py, PyAny>>,
+        timeout: Option<&Bound<'py, PyAny>>,
+        allow_missing_nodes: bool,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let runner = Some(Arc::clone(&self.runner));
+        let opening =
+            MirrorHandle::open(&self.namespace, runner, prefix, timeout, allow_missing_nodes)?;
+        let call = self
+            .runner
+            .start_wait(py, OnClose::Return(closed), opening, |py, it| it.into_public(py))?;
+        py.import(mirror::MODULE)?.call_method1("MirrorCall", (call.getattr("_future")?,))
     }
 
     /// Iterates over all keys, in no particular order.

@@ -13,6 +13,7 @@ use crate::errors::raised;
 use crate::exit::detach;
 use crate::keys::stored;
 use crate::locks::{Acquired, Lock};
+use crate::mirror::MirrorHandle;
 use crate::pages::{Pages, Step, Yield};
 use crate::update::Change;
 use crate::values::{Read, Written, from_json, only, optional};
@@ -252,7 +253,8 @@ impl Namespace {
     /// random ID. Raises `ConditionFailed` if the lock is still taken after `wait` seconds; 0 tries once.
     ///
     /// Leaving the block after a loss logs a warning, or with `raise_on_loss` raises `LockLost`.
-    #[pyo3(signature = (key, **options), text_signature = "($self, key, *, ttl=10, owner='', wait=None, raise_on_loss=False)")]
+    #[pyo3(signature = (key, **options), text_signature = "($self, key, *, ttl=10, owner='', wait=None, \
+        raise_on_loss=False)")]
     fn lock<'py>(
         &self,
         py: Python<'py>,
@@ -326,15 +328,39 @@ impl Namespace {
     /// Iterates over the batches of the change feed, from the cursor `since` or with a full copy. Without
     /// `follow` it ends with a cursor that covers every write acknowledged before it began. Raises `Refused`
     /// with a status that begins with `CURSOR_` if a new full copy is required.
-    #[pyo3(signature = (*, since=None, follow=false, prefix=None, allow_missing_nodes=false))]
+    ///
+    /// With `follow` it waits through outages. With `expiry` it reports each expiry as a delete whose `expired` is
+    /// true, and omits renewals: puts with a TTL that repeat the value of a put with a TTL. With both `expiry` and
+    /// `since`, it first reads a full copy to find the keys that can expire.
+    #[pyo3(signature = (*, since=None, follow=false, prefix=None, allow_missing_nodes=false, expiry=false))]
     fn changes(
         &self,
         since: Option<&str>,
         follow: bool,
         prefix: Option<&Bound<'_, PyAny>>,
         allow_missing_nodes: bool,
+        expiry: bool,
     ) -> PyResult<Changes> {
-        Changes::open(&self.namespace, since, follow, prefix, allow_missing_nodes)
+        Changes::open(&self.namespace, since, follow, prefix, allow_missing_nodes, expiry)
+    }
+
+    /// Copies the keys that begin with `prefix`, and keeps the copy current in the background. The namespace
+    /// needs a change feed. With ordered items, the prefix applies to the group.
+    ///
+    /// Returns when the mirror contains every write that was acknowledged before the call. It waits through outages,
+    /// or raises `NotStarted` after `timeout` seconds. In an `lww` namespace, the first copy and the staleness also wait
+    /// for a crashed node, unless `allow_missing_nodes` is true.
+    #[pyo3(signature = (prefix=None, *, timeout=None, allow_missing_nodes=false))]
+    fn mirror<'py>(
+        &self,
+        py: Python<'py>,
+        prefix: Option<&Bound<'py, PyAny>>,
+        timeout: Option<&Bound<'py, PyAny>>,
+        allow_missing_nodes: bool,
+    ) -> PyResult<Py<PyAny>> {
+        let opening =
+            MirrorHandle::open(&self.namespace, None, prefix, timeout, allow_missing_nodes)?;
+        wait(py, opening)?.into_public(py)
     }
 
     /// Iterates over all keys, in no particular order.

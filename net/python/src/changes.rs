@@ -15,27 +15,12 @@ use pyo3::types::{PyBytes, PyTuple};
 use crate::arguments::bytes;
 use crate::keys;
 use crate::reader::{Lease, Slot};
-use crate::tasks::{Runner, lock};
+use crate::tasks::{OnClose, Runner, lock};
 use crate::values::Version;
 use crate::wait::wait;
 
 const MODULE: &str = "annulus._changes";
 const NAME: &str = "change feed";
-
-fn open(
-    namespace: &Namespace,
-    since: Option<&str>,
-    follow: bool,
-    prefix: Option<&Bound<'_, PyAny>>,
-    allow_missing_nodes: bool,
-) -> PyResult<Slot<ChangeFeed>> {
-    let mut options = ChangesOptions::default();
-    let invalid = |error: InvalidCursor| PyValueError::new_err(error.to_string());
-    options.since = since.map(str::parse).transpose().map_err(invalid)?;
-    options.prefix = prefix.map(bytes).transpose()?.unwrap_or_default().into_owned();
-    (options.follows, options.allows_missing_nodes) = (follow, allow_missing_nodes);
-    Ok(Arc::new(Mutex::new(Some(namespace.changes(options)))))
-}
 
 /// Runs no bytecode, as the constructor of a named tuple would, so no signal handler can interrupt it.
 fn to_python(module: &Bound<'_, PyModule>, batch: &ChangeBatch) -> PyResult<Py<PyAny>> {
@@ -71,8 +56,15 @@ impl Changes {
         follow: bool,
         prefix: Option<&Bound<'_, PyAny>>,
         allow_missing_nodes: bool,
+        expiry: bool,
     ) -> PyResult<Changes> {
-        let slot = open(namespace, since, follow, prefix, allow_missing_nodes)?;
+        let mut options = ChangesOptions::default();
+        let invalid = |error: InvalidCursor| PyValueError::new_err(error.to_string());
+        options.since = since.map(str::parse).transpose().map_err(invalid)?;
+        options.prefix = prefix.map(bytes).transpose()?.unwrap_or_default().into_owned();
+        (options.follows, options.allows_missing_nodes) = (follow, allow_missing_nodes);
+        options.reports_expiry = expiry;
+        let slot = Arc::new(Mutex::new(Some(namespace.changes(options))));
         Ok(Changes { slot, unread: Mutex::default() })
     }
 
@@ -119,7 +111,7 @@ impl NextBatch {
     fn __call__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         let (module, mut lease) = (py.import(MODULE)?.unbind(), Lease::take(&self.slot, NAME)?);
         let next = async move { lease.reader().next_batch().await };
-        self.runner.start(py, next, move |py, batch| match batch {
+        self.runner.start_wait(py, OnClose::Cancel, next, move |py, batch| match batch {
             Some(batch) => to_python(module.bind(py), &batch),
             None => Ok(py.None()),
         })

@@ -8,6 +8,7 @@
 //! batches.rs       calls with several keys
 //! pages.rs         the position of a scan or a range read
 //! changes.rs       change feeds
+//! mirror.rs        mirrors
 //! watch.rs         watches
 //! reader.rs        lends a feed or a watch to one call
 //! locks.rs         Lock, AsyncLock
@@ -34,6 +35,7 @@ mod errors;
 mod exit;
 mod keys;
 mod locks;
+mod mirror;
 mod pages;
 mod reader;
 mod tasks;

@@ -1,4 +1,4 @@
-//! Lends a change feed or a watch to the call that reads from it.
+//! Lends a change feed, a watch or the changes of a mirror to the call that reads from it.
 //!
 //! Invariant: one call at a time has the reader, and returns it even if the call is dropped.
 

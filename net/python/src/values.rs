@@ -79,6 +79,20 @@ impl Value {
 }
 
 impl Value {
+    pub(crate) fn of(
+        py: Python<'_>,
+        value: &[u8],
+        version: fields::Version,
+        expiry_ms: u64,
+    ) -> Value {
+        let since_1970 = EPOCH_UNIX_MICROS / 1000 + expiry_ms;
+        Value {
+            value: PyBytes::new(py, value).unbind(),
+            version: Version(version),
+            expires: (expiry_ms != 0).then(|| since_1970 as f64 / 1000.0),
+        }
+    }
+
     fn fields<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyTuple>> {
         (&self.value, self.version, self.expires).into_pyobject(py)
     }
@@ -164,15 +178,8 @@ impl Read {
     }
 
     pub(crate) fn new(py: Python<'_>, read: &client::Read) -> PyResult<Read> {
-        let value = |sibling: &client::Sibling| {
-            let since_1970 = EPOCH_UNIX_MICROS / 1000 + sibling.expiry_ms;
-            let value = Value {
-                value: PyBytes::new(py, &sibling.value).unbind(),
-                version: Version(sibling.version),
-                expires: (sibling.expiry_ms != 0).then(|| since_1970 as f64 / 1000.0),
-            };
-            Py::new(py, value)
-        };
+        let value =
+            |it: &client::Sibling| Py::new(py, Value::of(py, &it.value, it.version, it.expiry_ms));
         let values = read.values.iter().map(value).collect::<PyResult<_>>()?;
         let as_of_us = read.as_of.wall().0;
         let as_of = (as_of_us != 0).then(|| (EPOCH_UNIX_MICROS + as_of_us) as f64 / 1e6);

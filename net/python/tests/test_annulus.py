@@ -712,6 +712,97 @@ class ChangeFeed(unittest.TestCase):
         asyncio.run(asyncio.wait_for(run(create("lww")), PATIENCE))
 
 
+class Mirrors(unittest.TestCase):
+    def setUp(self) -> None:
+        self.db = connect()
+        self.addCleanup(self.db.close)
+
+    def with_feed(self, mode: str) -> annulus.Namespace:
+        name = create(mode)
+        self.db.admin("ns.set", {"name": name, "changes_ms": 60_000})
+        return self.db.namespace(name)
+
+    def test_feed_reports_expiry_also_of_keys_before_its_cursor(self) -> None:
+        for mode in ("lww", "linearizable"):
+            keys = self.with_feed(mode)
+            keys.put("renewed", "v", ttl=600)
+            version = keys.put("brief", "v", ttl=1).version
+            since = list(keys.changes())[-1].cursor
+            feeds = [keys.changes(since=it, follow=True, expiry=True) for it in (None, since)]
+            records = [(record for batch in feed for record in batch.records) for feed in feeds]
+            for of_feed in records:
+                expired = next(it for it in of_feed if it.expired)
+                self.assertEqual((expired.key, expired.version), (b"brief", version))
+            keys.put("renewed", "v", ttl=600)
+            keys.delete("renewed")
+            change = next(it for it in records[0] if it.key == b"renewed")
+            self.assertEqual((change.value, change.expired), (None, False))
+            last = {it.key: it.value for batch in keys.changes(expiry=True) for it in batch.records}
+            self.assertIsNone(last.get(b"brief"))
+
+    def test_mirror_follows_writes_expiry_and_a_truncation(self) -> None:
+        def describe(change: annulus.MirrorChange) -> tuple[Any, ...]:
+            return change.key, *(it and it.value for it in (change.entry, change.previous)), change.expired
+
+        for mode in ("lww", "linearizable"):
+            keys = self.with_feed(mode)
+            keys.put_many({"a/1": "1", "b/1": "1"}, ttl=600)
+            keys.put("a/gone", "1", ttl=0.001)
+            with keys.mirror("a/") as mirror:
+                self.assertTrue(eventually(lambda: list(mirror.snapshot()) == [b"a/1"]))
+                self.assertLess(mirror.staleness(), PATIENCE)
+                changes = map(describe, mirror.changes())
+                self.assertEqual(next(changes), (b"a/1", b"1", None, False))
+                renewed = keys.put("a/1", "1", ttl=600).version
+                self.assertTrue(eventually(lambda: mirror.get("a/1").version == renewed))
+                keys.put("a/2", "2", ttl=1)
+                self.assertEqual([next(changes), next(changes)], [(b"a/2", b"2", None, False), (b"a/2", None, b"2", True)])
+                self.db.admin("ns.truncate", {"name": keys.name})
+                self.assertEqual(next(changes), (b"a/1", None, b"1", False))
+                keys.put("a/3", "3")
+                self.assertEqual(next(changes), (b"a/3", b"3", None, False))
+            self.assertEqual((list(changes), len(mirror), "a/3" in mirror), ([], 1, True))
+
+    def test_slow_consumer_receives_one_change_per_key_and_then_the_final_error(self) -> None:
+        keys = self.with_feed("lww")
+        mirror = keys.mirror()
+        changes = mirror.changes()
+        for key, value in [("k", "1"), ("brief", "1"), ("k", "2"), ("brief", None)]:
+            keys.put(key, value) if value else keys.delete(key)
+            self.assertTrue(eventually(lambda: (it.value.decode() if (it := mirror.get(key)) else None) == value))
+        in_child(lambda: self.assertRaises(annulus.Refused, mirror.get, "k"))
+        self.db.admin("ns.drop", {"name": keys.name})
+        self.assertEqual(next(changes), (b"k", mirror.get("k"), None, False))
+        self.assertRaises(annulus.Refused, next, changes)
+        self.assertEqual((mirror.error.status, len(mirror)), ("NO_NAMESPACE", 1))
+        self.assertRaisesRegex(annulus.Refused, "NO_FEED", self.db.namespace(create()).mirror)
+
+    def test_async_mirror_of_items_waits_for_its_node_and_ends_with_its_client(self) -> None:
+        async def run() -> None:
+            async with async_client() as db:
+                await db.admin("ns.create", {"name": "mirrored", "items": True})
+                await db.admin("ns.set", {"name": "mirrored", "changes_ms": 60_000})
+                keys = await db.namespace("mirrored")
+                await keys.put_many({("room", "1"): "a", ("other", "room"): "b"})
+                with server_paused():
+                    waiting = keys.mirror("ro")
+                    with self.assertRaises(annulus.NotStarted):
+                        await keys.mirror(timeout=0.05)
+                mirror = await waiting
+                self.assertEqual(mirror.get(("room", "1")).value, b"a")
+                changes = mirror.changes()
+                self.assertEqual((await changes.__anext__()).key, (b"room", b"1"))
+                async with keys.mirror() as whole:
+                    self.assertEqual(len(whole), 2)
+                pending = asyncio.ensure_future(changes.__anext__())
+                await asyncio.sleep(0)
+            with self.assertRaisesRegex(annulus.Unreachable, "closed"):
+                await pending
+            self.assertIsInstance(mirror.error, annulus.Unreachable)
+
+        asyncio.run(asyncio.wait_for(run(), PATIENCE))
+
+
 class InterruptedReaders(unittest.TestCase):
     """Scans, ranges and feeds of several pages."""
 

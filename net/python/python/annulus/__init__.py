@@ -14,10 +14,12 @@ from ._annulus import *
 from ._call import Call
 from ._changes import Change, ChangeBatch
 from ._delete import DELETE, Delete
+from ._mirror import AsyncMirror, Mirror, MirrorChange
 
 __all__ = [
     "AsyncClient",
     "AsyncLock",
+    "AsyncMirror",
     "AsyncNamespace",
     "Call",
     "Change",
@@ -30,6 +32,8 @@ __all__ = [
     "Lock",
     "LockLost",
     "MayBeApplied",
+    "Mirror",
+    "MirrorChange",
     "Namespace",
     "NotStarted",
     "Read",

@@ -22,6 +22,7 @@ from ._call import Call
 from ._changes import ChangeBatch
 from ._delete import Delete
 from ._lock import LockCall
+from ._mirror import Mirror, MirrorCall
 
 __all__ = [
     "AsyncClient",
@@ -404,10 +405,25 @@ class Namespace:
         follow: bool = False,
         prefix: Optional[_Bytes] = None,
         allow_missing_nodes: bool = False,
+        expiry: bool = False,
     ) -> Iterator[ChangeBatch]:
         """Iterates over the batches of the change feed, from the cursor `since` or with a full copy. Without
         `follow` it ends with a cursor that covers every write acknowledged before it began. Raises `Refused`
         with a status that begins with `CURSOR_` if a new full copy is required.
+
+        With `follow` it waits through outages. With `expiry` it reports each expiry as a delete whose `expired` is
+        true, and omits renewals: puts with a TTL that repeat the value of a put with a TTL. With both `expiry` and
+        `since`, it first reads a full copy to find the keys that can expire.
+        """
+    def mirror(
+        self, prefix: Optional[_Bytes] = None, *, timeout: Optional[_Seconds] = None, allow_missing_nodes: bool = False
+    ) -> Mirror:
+        """Copies the keys that begin with `prefix`, and keeps the copy current in the background. The namespace
+        needs a change feed. With ordered items, the prefix applies to the group.
+
+        Returns when the mirror contains every write that was acknowledged before the call. It waits through outages,
+        or raises `NotStarted` after `timeout` seconds. In an `lww` namespace, the first copy and the staleness also wait
+        for a crashed node, unless `allow_missing_nodes` is true.
         """
     def keys(self) -> Iterator[Any]:
         """Iterates over all keys, in no particular order."""
@@ -729,10 +745,25 @@ class AsyncNamespace:
         follow: bool = False,
         prefix: Optional[_Bytes] = None,
         allow_missing_nodes: bool = False,
+        expiry: bool = False,
     ) -> AsyncIterator[ChangeBatch]:
         """Iterates over the batches of the change feed, from the cursor `since` or with a full copy. Without
         `follow` it ends with a cursor that covers every write acknowledged before it began. Raises `Refused`
         with a status that begins with `CURSOR_` if a new full copy is required.
+
+        With `follow` it waits through outages. With `expiry` it reports each expiry as a delete whose `expired` is
+        true, and omits renewals: puts with a TTL that repeat the value of a put with a TTL. With both `expiry` and
+        `since`, it first reads a full copy to find the keys that can expire.
+        """
+    def mirror(
+        self, prefix: Optional[_Bytes] = None, *, timeout: Optional[_Seconds] = None, allow_missing_nodes: bool = False
+    ) -> MirrorCall:
+        """Copies the keys that begin with `prefix`, and keeps the copy current in the background. The namespace
+        needs a change feed. With ordered items, the prefix applies to the group.
+
+        Returns when the mirror contains every write that was acknowledged before the call. It waits through outages,
+        or raises `NotStarted` after `timeout` seconds. In an `lww` namespace, the first copy and the staleness also wait
+        for a crashed node, unless `allow_missing_nodes` is true.
         """
     def keys(self) -> AsyncIterator[Any]:
         """Iterates over all keys, in no particular order."""

@@ -1,4 +1,4 @@
-"""What `AsyncNamespace.changes` and `AsyncNamespace.watch` return."""
+"""What `AsyncNamespace.changes`, `AsyncNamespace.watch` and `AsyncMirror.changes` return."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _T = TypeVar("_T")
 
 
 class AsyncReader(Generic[_T]):
-    """An asynchronous iterator over a change feed or a watch. A cancellation loses no item."""
+    """An asynchronous iterator over a change feed, a watch or a mirror. A cancellation loses no item."""
 
     def __init__(self, next_item: Callable[[], Call[_T | None]], name: str) -> None:
         self._next_item, self._name = next_item, name

@@ -12,21 +12,17 @@ use std::time::Duration;
 use annulus_model::{Instant, NamespaceId, Record, limits};
 use annulus_wire::changes::{ChangesRequest, Exceptions, Watermark};
 use annulus_wire::hello::Mode;
-use annulus_wire::request::Outgoing;
 use annulus_wire::status::Status;
 
 use self::due_keys::DueKeys;
 use super::cursor::Cursor;
-use super::health::Kind;
 use super::identity::Follower;
-use super::race::RequestSpec;
 use super::target::{protocol_error, too_big};
 use super::types::{Error, Result};
 use super::{Client, Namespace, block_on};
 use crate::UnreachableCause;
 use crate::changes_reader::{ChangesReader, LaneId, Until, WAIT_MS};
 use crate::expiry::Consumer;
-use crate::hedging::Subject;
 
 /// Time for one request after the server's wait. A lost request is repeated then.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -520,7 +516,7 @@ fn as_cursor_error(error: Error) -> Error {
 /// Sends one request after a pause, and returns the body of its reply.
 async fn exchange(
     namespace: Namespace,
-    request: ChangesRequest,
+    mut request: ChangesRequest,
     pause: Duration,
     timeout: Duration,
 ) -> Result<Vec<u8>> {
@@ -530,18 +526,11 @@ async fn exchange(
             // A dropped timer releases its waits: the client is being dropped.
             let _ = client.pool.timer.wait_until(client.deadline(Some(pause))).await;
         }
-        let (deadline, body) = (client.deadline(Some(timeout)), request.to_vec());
+        let deadline = client.deadline(Some(timeout));
         namespace.connect_after_fork(&client, deadline).await?;
         let mut follower = Follower::new(&namespace.identity, &client, deadline);
-        let spec = RequestSpec {
-            token: Some(request.first_token()),
-            request: &Outgoing::Changes(&body),
-            subject: Subject::Query,
-            kind: Kind::Long,
-            deadline,
-        };
         loop {
-            match client.settle(&spec).await {
+            match client.settle_changes(&mut request, deadline).await {
                 Err(error)
                     if follower.should_resend(request.namespace, &error).await
                         && namespace.id() == request.namespace => {}

@@ -5,6 +5,7 @@
 //! which frees its idempotency keys and raises the client's floor. Late replies are dropped on arrival, and their
 //! connections stay open.
 
+mod pages;
 mod start;
 mod waiting;
 
@@ -28,6 +29,7 @@ use super::choice::Need;
 use super::health::Kind;
 use super::link::{Ended, Link, Outcome};
 use super::metrics::request_span;
+use super::nodes::Chosen;
 use super::types::{Error, Result};
 use crate::hedging::{Answer, Call, NoRetry, Step, Subject};
 
@@ -74,6 +76,10 @@ struct Race<'a> {
     stale: Option<Answer>,
     /// The node of the attempt that has ended last.
     last_node: Option<OriginId>,
+    /// The connection of the first attempt, if the caller has chosen it.
+    preferred: Option<Chosen>,
+    /// Other nodes would forward the request to that connection's node, so it fails instead of moving.
+    is_bound: bool,
 }
 
 type Ending = std::result::Result<Outcome, oneshot::Canceled>;
@@ -82,18 +88,7 @@ impl Client {
     /// Waits for the answer, trying again while that is safe, the budget lasts and there is time. The writes of the
     /// request get their idempotency keys and bounds here.
     pub(super) async fn settle(&self, spec: &RequestSpec<'_>) -> Result<Answer> {
-        let (mut race, span) = (Race::new(self, spec), request_span(spec.request.opcode()));
-        let outcome = race.run().await;
-        let (result, counters) = (race.conclude(outcome), &self.pool.counters);
-        if race.sent_count > 1 {
-            counters.resends.add(u64::from(race.sent_count - 1));
-        }
-        if let Some(span) = &span {
-            span.record("attempts", race.sent_count);
-            span.record("node", race.last_node.map(|node| node.0));
-        }
-        counters.ended(result.as_ref().map_or_else(Error::class, |_| Class::Answered), span);
-        result
+        Race::new(self, spec).settle().await
     }
 }
 
@@ -108,7 +103,24 @@ impl<'a> Race<'a> {
             sent_count: 0,
             stale: None,
             last_node: None,
+            preferred: None,
+            is_bound: false,
         }
+    }
+
+    async fn settle(&mut self) -> Result<Answer> {
+        let span = request_span(self.spec.request.opcode());
+        let outcome = self.run().await;
+        let (result, counters) = (self.conclude(outcome), &self.client.pool.counters);
+        if self.sent_count > 1 {
+            counters.resends.add(u64::from(self.sent_count - 1));
+        }
+        if let Some(span) = &span {
+            span.record("attempts", self.sent_count);
+            span.record("node", self.last_node.map(|node| node.0));
+        }
+        counters.ended(result.as_ref().map_or_else(Error::class, |_| Class::Answered), span);
+        result
     }
 
     fn now(&self) -> Instant {
@@ -121,6 +133,7 @@ impl<'a> Race<'a> {
         loop {
             let mut error = match self.round().await {
                 Ok(()) => return Ok(()),
+                Err(error) if self.call.is_finished() => return Err(error),
                 Err(error @ Error::Unreachable { .. }) if !pool.is_login_rejected() => error,
                 Err(error @ (Error::NotStarted { .. } | Error::MayBeApplied { .. })) => error,
                 Err(error) => return Err(error),
@@ -142,12 +155,15 @@ impl<'a> Race<'a> {
             match step {
                 Step::Done => return Ok(()),
                 Step::Retry => return Err(Error::of(&self.call.failure())),
-                Step::Start => self.start(None).await?,
+                Step::Start => {
+                    let preferred = self.preferred.take();
+                    self.start(preferred).await?;
+                }
                 Step::Send(_) | Step::Wait => {}
             }
             match self.next_ending().await {
                 Some((flight, ending)) => self.receive(&flight, ending),
-                None => self.fail_over(),
+                None => self.fail_over()?,
             }
             step = self.step();
         }
@@ -205,7 +221,7 @@ impl<'a> Race<'a> {
 
     /// Reports the overdue attempts to the failure detector, and leaves nodes that are down. Unlike a hedge, that attempt
     /// may go to any node, at any consistency level.
-    fn fail_over(&mut self) {
+    fn fail_over(&mut self) -> Result<()> {
         let (pool, now, spec) = (&self.client.pool, self.now(), self.spec);
         for flight in self.flights.iter_mut().filter(|it| it.alarm <= now) {
             let may_wait = now.nanos_since(flight.sent) < spec.request.wait_nanos();
@@ -232,6 +248,10 @@ impl<'a> Race<'a> {
             )
             && check_feature(spec.request, &chosen.link).is_ok()
         {
+            if self.is_bound {
+                self.finish();
+                return Err(Error::not_started(Status::UNAVAILABLE, "the node is down"));
+            }
             let plan = self.plan(&mut pool.lock(), &chosen, now);
             // A feed does not use the budget.
             let is_free = matches!(spec.request, Outgoing::Changes(_));
@@ -239,6 +259,7 @@ impl<'a> Race<'a> {
                 .filter(|_| is_free || pool.retry().take())
                 .map(|plan| self.send(plan, &chosen));
         }
+        Ok(())
     }
 
     fn receive(&mut self, flight: &Flight, ending: Ending) {

@@ -2,7 +2,7 @@
 
 use annulus_model::TokenRange;
 use annulus_wire::changes::{
-    ChangesHead, ChangesRequest, EXCEPTIONS, Exceptions, MAJORITY, PRESENT, Watermark,
+    ChangesHead, ChangesRequest, EXCEPTIONS, Exceptions, MAJORITY, PRESENT, RingPosition, Watermark,
 };
 use annulus_wire::scan::Scan;
 
@@ -18,12 +18,16 @@ pub(super) struct Feed {
     refuses_majority: bool,
     /// The flags of all requests, except [`PRESENT`].
     flags: Vec<u16>,
+    /// The position of the replies, and that of the last request.
+    position: RingPosition,
+    requested: RingPosition,
 }
 
 impl Feed {
     pub(super) fn handle(&mut self, replies: &mut Replies<'_>, ticket: Ticket, body: &[u8]) {
         let request = ChangesRequest::decode(body).unwrap();
         self.flags.push(request.flags & !PRESENT);
+        self.requested = request.position;
         let is_refused = self.refuses_majority && request.flags & MAJORITY != 0;
         let failure = self.failure.or(is_refused.then_some(Status::UNSUPPORTED));
         if let Some(status) = failure.or((!self.is_on).then_some(Status::NO_FEED)) {
@@ -34,7 +38,8 @@ impl Feed {
         let watermark = Watermark { feed: 1, timestamp, namespace, ..Watermark::default() };
         let scan = Scan { namespace, count_max: 0, bytes_max: 0, flags: 0, range, after: b"" };
         let page = Page::new(&scan, 1, 1).into_body(None);
-        let mut body = ChangesHead { watermark, ..ChangesHead::default() }.to_body(&page);
+        let position = self.position;
+        let mut body = ChangesHead { watermark, position, ..ChangesHead::default() }.to_body(&page);
         if request.flags & EXCEPTIONS != 0 {
             body = Exceptions::default().before(&body);
         }
@@ -89,4 +94,20 @@ fn feed_leaves_a_paused_node_without_the_retry_budget() {
     let _paused = cluster.pause(0);
     let mut feed = namespace.changes(ChangesOptions::default().follow());
     assert!(block_on(feed.step()).unwrap().cursor.is_some(), "the first request has timed out");
+}
+
+#[test]
+fn lane_goes_to_the_node_of_its_position_and_forgets_it_when_that_pauses() {
+    let cluster = Cluster::with(3, |_| {});
+    let suspect_after_min = Duration::from_millis(300);
+    let space = cluster.namespace(ClientOptions { suspect_after_min, ..cluster.options() });
+    let position = RingPosition { node: 2, shard: 0, ring: 1, offset: 1 };
+    change_feeds(&cluster, |it| (it.is_on, it.position) = (true, position));
+    let requested = |node: usize| cluster.nodes[node].store.feed.lock().unwrap().requested;
+    let mut batches = space.changes(ChangesOptions::default().follow());
+    batches.nth(1).unwrap().unwrap();
+    assert_eq!(requested(1), position);
+    let _paused = cluster.pause(1);
+    batches.next().unwrap().unwrap();
+    assert_eq!([requested(0), requested(2)], [RingPosition::default(); 2]);
 }

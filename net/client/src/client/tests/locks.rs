@@ -57,7 +57,11 @@ fn lock_that_is_dropped_at_any_step_is_not_left_taken() {
 
 #[test]
 fn lock_does_not_wait_behind_the_other_calls_of_its_client() {
-    let (_cluster, space) = start(FEATURES);
+    let mut info = server_info();
+    (info.welcome.features, info.welcome.limits.in_flight_max) = (FEATURES, 8);
+    info.welcome.namespaces[0].mode = Mode::Linearizable;
+    let server = FakeServer::with(info);
+    let space = server.namespace();
     let namespace = space.asynchronous().unordered();
     let options = ReadOptions { timeout: Some(Duration::from_secs(600)), ..Default::default() };
     let mut backlog = Vec::from_iter((0..100).map(|_| namespace.read(b"never", &options).boxed()));
@@ -90,4 +94,22 @@ fn release_after_a_loss_ends_when_the_key_expires() {
     let timeout = clock.after(cluster.options().timeout / 2);
     assert_eq!(lock.release(), Ok(()));
     assert!(clock.now() < timeout);
+}
+
+#[test]
+fn connections_of_locks_take_a_new_login() {
+    let mut info = server_info();
+    (info.welcome.features, info.welcome.namespaces[0].mode) = (FEATURES, Mode::Linearizable);
+    let server = FakeServer::with(info);
+    *server.store.secrets.valid.lock().unwrap() = vec![1, 2];
+    let (_, access) = parse_url(&login::url(&server, 1)).unwrap();
+    let client = BlockingClient::connect_with(server.options(), access).unwrap();
+    let lock = client.namespace("default").unwrap().lock(KEY, &ttl(600)).unwrap();
+    client.set_login(login::url(&server, 2).parse().unwrap()).unwrap();
+    *server.store.secrets.valid.lock().unwrap() = vec![2];
+    for socket in server.store.sockets.lock().unwrap().iter() {
+        let _ = socket.shutdown(std::net::Shutdown::Both);
+    }
+    lock.release().unwrap();
+    assert_eq!(server.store.register.lock().unwrap().value, None);
 }

@@ -99,6 +99,16 @@ final class ChangesCall extends Call<Lane.Reply> {
     }
 
     @Override
+    protected Source source() {
+        return position.ring() == 0 ? null : new Source(position.node(), position.shard());
+    }
+
+    @Override
+    protected void forgetSource() {
+        position = Position.ZERO;
+    }
+
+    @Override
     protected byte[] encode(Hello server) {
         Checks.feature(server, Hello.CHANGES, "change feeds");
         Checks.items(binding, server);

@@ -118,6 +118,9 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     /** The answer to a write whose condition was false. A lagging node has an older version than the expected one. */
     public record Conflict(AnnulusException error, boolean isLagging) { }
 
+    /** The shard to which every other node forwards a request. */
+    public record Source(int node, int shard) { }
+
     protected Call(int opcode, Catalog.Entry namespace, long timeout, long deadline) {
         this.opcode = opcode;
         this.namespace = namespace;
@@ -208,6 +211,14 @@ public abstract class Call<T> implements Loop.Task, Runnable {
     protected long feedPause() {
         return 100 * Loop.MS;
     }
+
+    /** Returns the shard that has issued the request's feed position, or null without a position. */
+    protected Source source() {
+        return null;
+    }
+
+    /** Removes the feed position from the request, so that another node can serve it. */
+    protected void forgetSource() { }
 
     /** Called before each retry, with the status of the failed attempt. */
     protected void beforeRetry(Status status) { }

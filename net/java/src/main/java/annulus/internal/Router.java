@@ -15,7 +15,7 @@ final class Router {
     private final Engine engine;
     private final Topology topology;
     private List<Attempt> waiting = new ArrayList<>();
-    /** The second result of {@link #choose} and {@link #substitute}: the replica's shard, or -1 for another node. */
+    /** The shard that was chosen together with a node, or -1 if that node is not a replica. */
     private int shard;
 
     /** Which of the working local replicas can be a substitute. */
@@ -132,6 +132,28 @@ final class Router {
 
     private Connection select(Call<?> call) {
         call.replicas = topology.map.replicas(call.token);
+        Call.Source source = call.source();
+        Node node = source == null ? null : topology.find(source.node());
+        if (node != null && node.isDown()) {
+            call.forgetSource();
+        } else if (node != null && node.isLocal) {
+            return selectSource(call, node, Integer.remainderUnsigned(source.shard(), node.shardCount));
+        }
+        return selectByToken(call);
+    }
+
+    /** Any other node would forward a feed's request to the source, and hide a pause of that node from this client. */
+    private Connection selectSource(Call<?> call, Node node, int sourceShard) {
+        shard = sourceShard;
+        Connection connection = connectionTo(node, shard);
+        connection = connection != null ? connection : awaitConnection(call, node);
+        if (connection != null && connection.node != node) {
+            call.forgetSource();
+        }
+        return connection;
+    }
+
+    private Connection selectByToken(Call<?> call) {
         Node node = choose(call, false);
         if (node == null || node.isDown()) {
             Node other = choose(call, true);

@@ -48,10 +48,18 @@ read_exclusions() {
 }
 
 # Deletes the excluded files below the current directory. A pattern that matches nothing is an error.
+# Sets `skipped` to the excluded Go tests, as a pattern for `go test -skip`.
 delete_excluded_files() {
+    local test
     read_exclusions
-    # shellcheck disable=SC2068
-    rm -- ${excluded[@]}
+    skipped=
+    for test in "${excluded[@]}"; do
+        # shellcheck disable=SC2086
+        case $test in
+            *.go | *.java) rm -- $test ;;
+            *) skipped+="${skipped:+|}^${test//\//\$/^}\$" ;;
+        esac
+    done
 }
 
 # code_blocks LANGUAGE PAGE
@@ -76,7 +84,7 @@ suite_released-go() {
 # The release becomes another module, which requires today's driver. It keeps its own internal packages, from which the
 # tests build their mock servers.
 go_tests_and_examples() {
-    local docs=$PWD/docs/using
+    local docs=$PWD/docs/using skipped
     cd net/go
     delete_excluded_files
     find . -maxdepth 1 -name '*.go' ! -name '*_test.go' -delete
@@ -86,7 +94,7 @@ go_tests_and_examples() {
     code_blocks go "$docs/go.md" >manual/main.go
     export GOPROXY=off
     go build -o programs/ ./...
-    ANNULUS_BIN=$annulus go test -vet=off -count=1 -timeout=10m -v . >log || { cat log && exit 1; }
+    ANNULUS_BIN=$annulus go test -vet=off -count=1 -timeout=10m -skip "$skipped" -v . >log || { cat log && exit 1; }
     if grep -B 1 -e '--- SKIP' log; then exit 1; fi
     echo "$(grep -c -e '--- PASS' log) tests passed"
 

@@ -23,8 +23,8 @@ pub(super) const SUMS_MAX: usize = 255;
 /// Most increments with an id in one proposal. None of them displaces another one.
 #[doc(hidden)]
 pub const PROPOSED_SUMS_MAX: usize = SUMS_MAX / 2;
-/// Long enough for the hedges of a busy counter, and short enough that a quiet one stays small.
-const RECENT_SUM_US: u64 = 1_000_000;
+/// Longer than a call's default timeout, and short enough that a quiet counter stays small.
+const RECENT_SUM_US: u64 = 3_000_000;
 /// How far the timestamp of a write may be from the time in its id, in microseconds: retries are
 /// answered for as long.
 pub const COPIES_US: u64 = 30_000_000;
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_counter_remembers_more_clients_for_a_second_and_never_repeats_a_dropped_one() {
+    fn busy_counter_remembers_more_clients_for_a_while_and_never_repeats_a_dropped_one() {
         let (mut memory, clients) = (Memory::default(), 1..=300);
         for client in clients.clone() {
             memory.add_sum(once(client, client), version(client), -client.cast_signed());

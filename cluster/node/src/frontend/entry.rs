@@ -106,8 +106,17 @@ pub(crate) fn operation_account<D: Disk, R: Runtime>(
 ) -> Option<Rc<Account>> {
     let account = account(cx, operation.namespace())?;
     let is_repeated = matches!(operation, Operation::Put(Put { options, .. }) | Operation::Delete(Delete { options, .. }) if options.flags.has(OperationFlags::REPEATED));
-    let is_hedge = is_repeated || replies.is_hedged();
-    let account = if is_hedge { account.for_hedge(cx.now) } else { account };
+    Some(if is_repeated || replies.is_hedged() { account.for_hedge(cx.now) } else { account })
+}
+
+/// The same outside a batch, where it may maintain a lock. In a batch, the first operation admits the others.
+#[inline]
+pub(crate) fn single_account<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    replies: &Replies<'_>,
+    operation: &Operation<'_>,
+) -> Option<Rc<Account>> {
+    let account = operation_account(cx, replies, operation)?;
     Some(if maintains_lock(cx, operation) { account.for_lease(cx.now) } else { account })
 }
 

@@ -24,7 +24,9 @@ use crate::delivery::answer::{ConnectionKey, Origin};
 use crate::frontend::BATCH_RESULT_BYTES_MAX;
 use crate::frontend::access::{Action, readable_namespaces};
 use crate::frontend::audit::{AuditedClient, Port};
-use crate::frontend::entry::{account, admit, authorize, charge, demand_of, operation_account};
+use crate::frontend::entry::{
+    account, admit, authorize, charge, demand_of, operation_account, single_account,
+};
 use crate::native::RequestHandler;
 use crate::native::batch_quota::BatchQuota;
 use crate::native::connections::{BatchInProgress, BatchReads};
@@ -61,7 +63,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         if !replies.supports(operation.namespace()) {
             return replies.failure(ticket, &OLD_CLIENT.into());
         }
-        if let Some(account) = operation_account(self.cx, replies, &operation) {
+        if let Some(account) = single_account(self.cx, replies, &operation) {
             if let Err(failure) = charge(self.cx, &account, demand_of(self.cx, &operation)) {
                 return replies.failure(ticket, &failure);
             }

@@ -395,8 +395,14 @@ fn serve<D: Disk, R: Runtime>(
     let mut exceptions = poll.request.exceptions().map(|_| coverage.exceptions).unwrap_or_default();
     if needs_majority && !exceptions.nodes().is_empty() {
         let tracking = &replica.tracking;
-        let confirmed =
-            feeds.majorities.confirmed(cx, tracking, forwards, feed.namespace, coverage);
+        let confirmed = feeds.majorities.confirmed(
+            cx,
+            tracking,
+            forwards,
+            feed.namespace,
+            &coverage.served,
+            incarnations,
+        );
         let reach = exceptions.reach(Timestamp::ZERO).min(confirmed);
         exceptions = Exceptions::new(reach, exceptions.nodes().iter().copied());
     }

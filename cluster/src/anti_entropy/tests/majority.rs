@@ -1,7 +1,7 @@
 //! A model of feeds that need only a majority: real tracking and rounds, with delayed and lost messages, skewed clocks,
 //! restarts, and writes that reach a bare majority. A reader that ends must have every write acknowledged before it began.
 
-use annulus_engine::sim::Rng;
+use annulus_engine::model::rng::Rng;
 
 use super::*;
 use crate::member::majority;

@@ -439,6 +439,10 @@ fn lock_is_renewed_and_released_at_the_storage_quota_and_while_others_are_in_deb
         tenant.wait(60_000 * MS);
         let other = Put { value: b"another kind of value".into(), options, ..lock };
         assert_eq!([lock, other].map(|it| tenant.status(Operation::Put(it))), [refusal; 2]);
+        if refusal == Status::RATE_LIMITED {
+            let batch = [Operation::Put(Put { options, ..lock }), put(b"k", b"v")];
+            assert_eq!(tenant.send(&[Outgoing::Batch(&batch)])[0].0, refusal);
+        }
         let options = write(&mut tenant, Operation::Put(Put { options, ..lock }));
         write(
             &mut tenant,

@@ -124,8 +124,8 @@ pub(crate) struct WatchTable {
     /// The number of keys of each token. Every write of a watched namespace looks its token up.
     tokens: AHashMap<Token, u32>,
     waiters: BTreeMap<WaiterId, Waiter>,
-    /// By the ID that the client has given its call.
-    calls: BTreeMap<u64, WaiterId>,
+    /// By the ID that the client has given its call, and its key.
+    calls: BTreeMap<(u64, Rc<KeyName>), WaiterId>,
     /// The keys whose QUEUE requests have changed.
     pub(crate) changed_queues: BTreeSet<Rc<KeyName>>,
     next_number: u64,
@@ -181,7 +181,7 @@ impl WatchTable {
             key.unread.insert(id);
             key.invalidate(&waiter.name, Cause::Check, &mut self.queue);
         }
-        self.calls.extend(waiter.kind.waiter().map(|call| (call, id)));
+        self.calls.extend(waiter.kind.waiter().map(|call| ((call, Rc::clone(&waiter.name)), id)));
         self.bytes += WAITER_BYTES;
         *self.counts.entry(waiter.name.namespace).or_default() += 1;
         self.timers.insert((waiter.due(), id));
@@ -225,8 +225,8 @@ impl WatchTable {
     }
 
     /// The request of a call for this key.
-    pub(crate) fn find_call(&self, name: &KeyName, call: u64) -> Option<WaiterId> {
-        self.calls.get(&call).copied().filter(|id| *self.waiters[id].name == *name)
+    pub(crate) fn find_call(&self, name: &Rc<KeyName>, call: u64) -> Option<WaiterId> {
+        self.calls.get(&(call, Rc::clone(name))).copied()
     }
 
     /// The QUEUE requests for a key, the oldest call first.
@@ -280,8 +280,8 @@ impl WatchTable {
         } else {
             key.idle.remove(&id) || key.reading.remove(&id) || key.unread.remove(&id)
         };
-        if let Some(call) = waiter.kind.waiter().filter(|call| self.calls.get(call) == Some(&id)) {
-            self.calls.remove(&call);
+        if let Some(call) = waiter.kind.waiter() {
+            self.calls.remove(&(call, Rc::clone(&waiter.name)));
         }
         assert!(was_listed, "a waiter is in one set of its key");
         self.free_if_unused(&waiter.name);

@@ -49,6 +49,8 @@ struct Lock {
     /// The last turn that was not used. Until the key is written, other calls go first.
     unused: Option<Turn>,
     roll_call_until: Option<Instant>,
+    /// The last read has failed, so the next call needs another one.
+    is_unread: bool,
     /// The timeouts are doubled, because the writes cross between data centres.
     is_distant: bool,
     due: Option<Instant>,
@@ -135,6 +137,9 @@ impl Turns {
                 let (since_us, until) =
                     (since_us(now, waited_us), now.after_nanos(TURN_WAIT_NANOS));
                 lock.candidates.push(Candidate { waiter, since_us, until, origin });
+                if std::mem::take(&mut lock.is_unread) {
+                    table.read_if_pinned(name);
+                }
             }
             TurnStep::Probe | TurnStep::Leave => self.replies.push((origin, TurnReply::NoTurn)),
         }
@@ -157,6 +162,7 @@ impl Turns {
     /// The calls must look for another arbiter, because this one could miss a release.
     pub(crate) fn read_failed(&mut self, name: &Rc<KeyName>) {
         let Some(lock) = self.locks.get_mut(name) else { return };
+        (lock.is_unread, lock.free_after) = (true, None);
         self.replies.extend(lock.candidates.drain(..).map(|it| (it.origin, TurnReply::Failed)));
         self.changed.insert(Rc::clone(name));
     }
@@ -208,5 +214,29 @@ impl Turns {
             }
         }
         pinned
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_engine::model::{NamespaceId, Token};
+
+    use super::*;
+
+    #[test]
+    fn key_is_read_again_for_a_call_that_arrives_after_a_failed_read() {
+        let (mut turns, mut table, now) = (Turns::default(), WatchTable::default(), Instant(0));
+        let name = Rc::new(KeyName { namespace: NamespaceId(8), token: Token(1), key: vec![1] });
+        let arrival = Arrival { now, clock: Timestamp(1), is_distant: false };
+        for waiter in 1..=2 {
+            let request =
+                TurnRequest { step: TurnStep::Wait, has_seen_absence: false, waiter, waited_us: 0 };
+            let origin = Origin::Task(futures_channel::oneshot::channel().0);
+            turns.receive(&mut table, &name, arrival, request, origin);
+            turns.decide(&mut table, now);
+            assert!(table.begin_read(|_| None::<()>).is_some(), "call {waiter}");
+            table.read_failed(&name);
+            turns.read_failed(&name);
+        }
     }
 }

@@ -17,7 +17,6 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::wire::changes::{ChangesRequest, MAJORITY};
 use annulus_net::wire::status::Status;
 
-use super::coverage::Coverage;
 use super::is_linearizable;
 use super::query::FeedQuery;
 use crate::context::Context;
@@ -94,20 +93,20 @@ fn partitions<'a, D: Disk, R: Runtime>(
 }
 
 impl Majorities {
-    /// Takes the next step of the rounds if that is due, and returns their result for the tokens of the coverage.
+    /// Takes the next step of the rounds if that is due, and returns their result for the served tokens.
     pub(super) fn confirmed<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         tracking: &Tracking,
         forwards: &mut Forwards,
         namespace: NamespaceId,
-        coverage: &Coverage,
+        served: &[TokenRange],
+        incarnations: u64,
     ) -> Timestamp {
         let reopenings = cx.metrics.borrow().counters.log_reopened;
-        let instance = (cx.network.topology.generation(), coverage.incarnations, reopenings);
+        let instance = (cx.network.topology.generation(), incarnations, reopenings);
         let group = namespace.placement_group();
-        let known =
-            self.0.get(&group).filter(|it| it.instance == instance && it.served == coverage.served);
+        let known = self.0.get(&group).filter(|it| it.instance == instance && it.served == served);
         if let Some(known) = known.filter(|it| cx.now < it.next_step) {
             return known.rounds.confirmed();
         }
@@ -116,11 +115,11 @@ impl Majorities {
             replicas: cx.network.topology.replicas(partition).to_vec(),
             counts_own: votes(cx, partition),
         };
-        let voters: Vec<Voters> = partitions(cx, &coverage.served).map(voters_of).collect();
+        let voters: Vec<Voters> = partitions(cx, served).map(voters_of).collect();
         if known.is_none_or(|it| it.rounds.voters() != voters) {
             let fresh = GroupRounds {
                 instance,
-                served: coverage.served.clone(),
+                served: served.to_vec(),
                 rounds: MajorityRounds::new(voters),
                 queried: BTreeSet::new(),
                 replies: PendingReplies::default(),

@@ -22,6 +22,10 @@ struct Contest {
     began: Instant,
 }
 
+fn index_of(node: u64) -> usize {
+    usize::try_from(node - 1).unwrap()
+}
+
 impl Contest {
     fn new(nodes: u32) -> Contest {
         let mut cluster = with_namespace(finalized(nodes));
@@ -41,15 +45,16 @@ impl Contest {
     }
 
     /// Lower numbers have waited longer.
-    fn queue(&mut self, node: usize, waiter: u64) {
+    fn queue(&mut self, node: u64, waiter: u64) {
         let elapsed_us = self.cluster.executor.runtime().now().nanos_since(self.began) / 1000;
         let kind = WatchKind::Queue { waiter, waited_us: elapsed_us + 100_000 * (1_000 - waiter) };
-        let id = self.clients[node - 1].send(&mut self.cluster, &self.key, self.version, kind);
-        self.calls.insert((node - 1, id), waiter);
+        let id =
+            self.clients[index_of(node)].send(&mut self.cluster, &self.key, self.version, kind);
+        self.calls.insert((index_of(node), id), waiter);
     }
 
-    fn cancel(&mut self, node: usize, waiter: u64) {
-        self.clients[node - 1].send(
+    fn cancel(&mut self, node: u64, waiter: u64) {
+        self.clients[index_of(node)].send(
             &mut self.cluster,
             &self.key,
             None,
@@ -67,7 +72,7 @@ impl Contest {
                     match (self.calls.remove(&(at, id)), status, &body[..]) {
                         (Some(waiter), Status::OK, [1]) => turns.push(waiter),
                         (Some(waiter), Status::OK, [0]) if !self.paused.contains(&waiter) => {
-                            self.queue(at + 1, waiter)
+                            self.queue(at as u64 + 1, waiter)
                         }
                         (_, Status::OK | Status::EXPIRED, _) => {}
                         _ => panic!("{status}"),
@@ -104,9 +109,9 @@ impl Contest {
 fn calls_of_all_nodes_have_their_turns_in_order_and_one_at_a_time() {
     for nodes in [1, 3, 5] {
         let mut contest = Contest::new(nodes);
-        (1..=20).rev().for_each(|waiter| {
-            contest.queue(1 + (waiter as usize * 7 / 3) % nodes as usize, waiter)
-        });
+        (1..=20)
+            .rev()
+            .for_each(|waiter| contest.queue(1 + waiter * 7 / 3 % u64::from(nodes), waiter));
         assert_eq!(contest.turns(50), [0; 0]);
         assert!((1..=20).all(|waiter| contest.hand_over() == waiter));
         contest.cluster.run(3_000 * MS);
@@ -118,7 +123,7 @@ fn calls_of_all_nodes_have_their_turns_in_order_and_one_at_a_time() {
 fn handover_costs_the_same_for_any_number_of_calls() {
     let reads = [20, 200].map(|count| {
         let mut contest = Contest::new(3);
-        (1..=count).for_each(|waiter| contest.queue(1 + waiter as usize % 3, waiter));
+        (1..=count).for_each(|waiter| contest.queue(1 + waiter % 3, waiter));
         contest.turns(50);
         let before = super::watches::gets(&contest.cluster);
         (1..=10).for_each(|waiter| assert_eq!(contest.hand_over(), waiter));
@@ -159,7 +164,7 @@ fn cancelled_and_disconnected_calls_delay_nobody() {
 #[test]
 fn paused_calls_cost_one_turn_together() {
     let mut contest = Contest::new(3);
-    (1..=40).for_each(|waiter| contest.queue(1 + waiter as usize % 3, waiter));
+    (1..=40).for_each(|waiter| contest.queue(1 + waiter % 3, waiter));
     contest.paused = (1..=37).collect();
     contest.turns(20);
     contest.release();
@@ -169,7 +174,7 @@ fn paused_calls_cost_one_turn_together() {
 #[test]
 fn call_that_cannot_write_lets_the_next_one_try() {
     let mut contest = Contest::new(3);
-    (1..=2).for_each(|waiter| contest.queue(1 + waiter as usize, waiter));
+    (1..=2).for_each(|waiter| contest.queue(1 + waiter, waiter));
     contest.turns(20);
     contest.release();
     assert_eq!(contest.turns(PROMPT_MS), [1]);
@@ -180,7 +185,7 @@ fn call_that_cannot_write_lets_the_next_one_try() {
 #[test]
 fn order_survives_the_loss_of_the_arbiter_and_long_waits() {
     let mut contest = Contest::new(3);
-    (1..=6).for_each(|waiter| contest.queue(2 + waiter as usize % 2, waiter));
+    (1..=6).for_each(|waiter| contest.queue(2 + waiter % 2, waiter));
     assert_eq!(contest.turns(29_000), [0; 0]);
     assert_eq!(contest.hand_over(), 1);
     contest.cluster.cut_off(1);
@@ -201,7 +206,7 @@ fn free_lock_does_not_wait_for_a_paused_arbiter() {
 fn expiry_and_truncation_free_the_lock_for_the_oldest_call() {
     let mut contest = Contest::new(3);
     contest.version = put(&mut contest.cluster, 1, &contest.key, Ttl::Millis(300));
-    (1..=2).for_each(|waiter| contest.queue(1 + waiter as usize, waiter));
+    (1..=2).for_each(|waiter| contest.queue(1 + waiter, waiter));
     assert_eq!((contest.turns(280), contest.turns(50)), (vec![], vec![1]));
     contest.version = put(&mut contest.cluster, 1, &contest.key, Ttl::Never);
     change_schema(&mut contest.cluster, |it| it.truncate("registers").unwrap());

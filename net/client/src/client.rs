@@ -11,9 +11,9 @@
 
 mod add;
 mod addresses;
-mod at_exit;
 mod background;
 mod blocking;
+mod c_library;
 mod ca_file;
 mod changes;
 mod choice;

@@ -12,13 +12,16 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use annulus_model::{Instant, Kind, NamespaceId, Record, Timestamp, Token};
+use annulus_model::{Instant, Kind, NamespaceId, Record, Timestamp, Token, WallMicros};
 use annulus_wire::fields::Version;
 use sha2::{Digest as _, Sha256};
 
 /// The pause before a key is read again, which doubles from the first to the second.
 const RECHECK_NANOS_MIN: u64 = 100_000_000;
 const RECHECK_NANOS_MAX: u64 = 5_000_000_000;
+
+/// How long an expired key is remembered, because the nodes can repeat its put, and store its delete later.
+const EXPIRED_KEPT_US: u64 = 10_000_000;
 
 /// The token distinguishes a key with the flag HASHED from the same bytes without it.
 type Key = (Token, Arc<[u8]>);
@@ -54,8 +57,9 @@ pub struct ExpiryTracker {
     checks: BTreeSet<(Instant, Key)>,
     /// The due keys of which no read has succeeded.
     unchecked: BTreeSet<Key>,
-    /// The entries that are needed only until the cursor reaches their timestamp.
+    /// The entries that are needed only until the cursor reaches a timestamp.
     forgettable: BTreeSet<(Timestamp, Key)>,
+    reach: Timestamp,
 }
 
 #[derive(Debug)]
@@ -70,6 +74,8 @@ struct Entry {
     /// Its time in `checks`, if it is there.
     check_at: Instant,
     recheck_nanos: u64,
+    /// Its time in `forgettable`, if it is there.
+    kept_until: Timestamp,
 }
 
 impl ExpiryTracker {
@@ -83,6 +89,7 @@ impl ExpiryTracker {
             checks: BTreeSet::new(),
             unchecked: BTreeSet::new(),
             forgettable: BTreeSet::new(),
+            reach: Timestamp::ZERO,
         }
     }
 
@@ -98,6 +105,9 @@ impl ExpiryTracker {
             // The nodes store an expiry as a delete with the version of the value.
             if entry.version == kept.version {
                 (record.expiry_ms, entry.expiry_ms) = (kept.expiry_ms, kept.expiry_ms);
+                let until = Timestamp::new(WallMicros(self.reach.wall().0 + EXPIRED_KEPT_US), 0);
+                entry.kept_until =
+                    if entry.is_deleted { entry.kept_until.max(until) } else { entry.kept_until };
             }
         }
         self.insert(key, entry);
@@ -118,6 +128,7 @@ impl ExpiryTracker {
 
     /// Records the cursor's leading timestamp and its reach, after the records that it covers.
     pub fn advance(&mut self, timestamp: Timestamp, reach: Timestamp) {
+        self.reach = reach;
         while let Some(key) = pop_up_to(&mut self.forgettable, timestamp) {
             self.entries.remove(&key);
         }
@@ -148,14 +159,13 @@ impl ExpiryTracker {
         }
         match finding {
             Finding::Absent => return self.accept(delete),
-            // The feed delivers it.
-            Finding::Present(found) if found > version => {}
-            Finding::Present(_) | Finding::Failed => {
-                entry.check_at = now.after_nanos(entry.recheck_nanos);
-                entry.recheck_nanos = (2 * entry.recheck_nanos).min(RECHECK_NANOS_MAX);
-                self.checks.insert((entry.check_at, key));
-            }
+            // The feed delivers it, unless a crash loses it first.
+            Finding::Present(found) if found > version => entry.recheck_nanos = RECHECK_NANOS_MAX,
+            Finding::Present(_) | Finding::Failed => {}
         }
+        entry.check_at = now.after_nanos(entry.recheck_nanos);
+        entry.recheck_nanos = (2 * entry.recheck_nanos).min(RECHECK_NANOS_MAX);
+        self.checks.insert((entry.check_at, key));
         None
     }
 
@@ -183,6 +193,7 @@ impl ExpiryTracker {
             digest: has_digest.then(|| Sha256::digest(&record.value).into()),
             check_at: Instant(0),
             recheck_nanos: RECHECK_NANOS_MIN,
+            kept_until: record.timestamp,
         }
     }
 
@@ -190,13 +201,13 @@ impl ExpiryTracker {
         if let Some(old) = self.entries.remove(&key) {
             self.expiries.remove(&(old.expiry_ms, key.clone()));
             self.checks.remove(&(old.check_at, key.clone()));
-            self.forgettable.remove(&(old.version.timestamp, key.clone()));
+            self.forgettable.remove(&(old.kept_until, key.clone()));
             self.unchecked.remove(&key);
         }
         if !entry.is_deleted && entry.expiry_ms != 0 {
             self.expiries.insert((entry.expiry_ms, key.clone()));
         } else if entry.is_deleted || self.consumer == Consumer::Feed {
-            self.forgettable.insert((entry.version.timestamp, key.clone()));
+            self.forgettable.insert((entry.kept_until, key.clone()));
         }
         self.entries.insert(key, entry);
     }

@@ -24,6 +24,9 @@ const CLOCK_OFFSET_NANOS_MAX: u64 = 500 * MS;
 /// The least time between two waiting requests that find no change.
 const WAIT_INTERVAL_NANOS: u64 = 100 * MS;
 
+/// While its own write may still arrive, a waiting call reads the key this often, so that it does not wait for itself.
+const PENDING_READ_NANOS: u64 = 2_000 * MS;
+
 /// A reading of the two clocks of a host. Time has passed if it has passed on either.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Clocks {
@@ -293,6 +296,10 @@ impl Lease {
         if self.stored == Stored::No { 0 } else { left }
     }
 
+    fn may_wait_for_itself(&self, now: Clocks) -> bool {
+        self.stored == Stored::Pending && self.stored_nanos(now) > 0
+    }
+
     fn note_time(&mut self, now: Clocks) {
         if self.phase == Phase::Holding && !self.is_held(now) {
             self.phase = Phase::Lost;
@@ -328,6 +335,11 @@ impl Lease {
         match self.step {
             Step::Queue(version) if time < until => {
                 self.must_cancel = true;
+                let until = if self.may_wait_for_itself(now) {
+                    until.min(time.after_nanos(PENDING_READ_NANOS))
+                } else {
+                    until
+                };
                 Action::Queue { version, waited_us: time.nanos_since(self.began) / 1000, until }
             }
             Step::Watch(version) if time < until => Action::Watch { version, until },
@@ -351,6 +363,9 @@ impl Lease {
             (_, Outcome::Other(version)) if self.uses_queue => self.enter_queue(Some(version), now),
             (_, Outcome::Other(version)) if self.step != Step::Watch(version) => {
                 self.step = Step::Watch(version);
+            }
+            (Action::Queue { .. }, Outcome::StillWaiting) if self.may_wait_for_itself(sent.at) => {
+                (self.step, self.not_before) = (Step::Get, next_wait);
             }
             (Action::Queue { .. }, Outcome::StillWaiting) if !self.has_repeated_queue => {
                 self.has_repeated_queue = true;

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::Duration;
 
-use super::at_exit::at_exit;
+use super::c_library::at_exit;
 use super::tls::Tls;
 
 /// The exit waits for at most this many steps. Seeding takes some 10 ms of CPU time.

@@ -17,7 +17,7 @@ use std::time::Duration;
 use annulus_model::Instant;
 use futures_channel::oneshot;
 
-use super::at_exit::boot_nanos;
+use super::c_library::boot_nanos;
 use super::threads::{self, contain_panic};
 use crate::lease::Clocks;
 

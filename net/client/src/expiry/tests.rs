@@ -59,9 +59,10 @@ fn tracker_drops_repetitions_and_a_feeds_renewals() {
         }
         assert_eq!(tracker.accept(delete(7, 0)), Some(delete(7, 80)));
         assert_eq!(tracker.accept(put(7, b"b", 80)), None);
-        tracker.advance(at(6), at(99));
-        assert_eq!((tracker.entries.len(), tracker.next_check()), (1, None));
+        assert_eq!(tracker.accept(delete(8, 0)), Some(delete(8, 0)));
         tracker.advance(at(7), at(99));
+        assert_eq!((tracker.entries.len(), tracker.next_check()), (1, None));
+        tracker.advance(at(8), at(99));
         assert!(tracker.entries.is_empty());
     }
 }
@@ -90,9 +91,21 @@ fn newer_version_prevents_an_expiry() {
     assert_eq!(received.conclude(delete(1, 50), Finding::Absent, Instant(0)), None);
     read.take_due(Instant(0), 9);
     assert_eq!(read.conclude(delete(1, 50), present(51), Instant(0)), None);
-    for tracker in [received, read] {
-        assert_eq!((tracker.next_check(), tracker.has_checked_all()), (None, true));
+    // A crash can still lose a version that the feed has not delivered.
+    for (tracker, next) in [(received, None), (read, Some(Instant(RECHECK_NANOS_MAX)))] {
+        assert_eq!((tracker.next_check(), tracker.has_checked_all()), (next, true));
     }
+}
+
+#[test]
+fn expired_key_does_not_return_with_a_repeated_put() {
+    let mut tracker = due_tracker();
+    tracker.take_due(Instant(0), 9);
+    assert!(tracker.conclude(delete(1, 50), Finding::Absent, Instant(0)).is_some());
+    tracker.advance(at(2_000), at(2_000));
+    assert_eq!([put(1, b"v", 50), delete(1, 0)].map(|it| tracker.accept(it)), [None, None]);
+    tracker.advance(at(11_000), at(11_000));
+    assert!(tracker.entries.is_empty());
 }
 
 #[test]

@@ -198,3 +198,17 @@ fn removal_gives_up_after_one_ttl() {
         assert_eq!(run.ms(), 10_000);
     }
 }
+
+#[test]
+fn waiting_call_finds_its_own_late_write() {
+    let mut run = Run::about_to_write();
+    run.script(&[("Put", Outcome::Unknown), ("Get", Outcome::Absent)]);
+    let Action::Queue { until, .. } = run.request() else { panic!("it must queue") };
+    assert_eq!(until.nanos_since(run.now.monotonic), PENDING_READ_NANOS);
+    run.lease.receive(Outcome::StillWaiting, run.now);
+    run.script(&[
+        ("Get", Outcome::Own(version(1))),
+        ("Put { condition: IfVersion", Outcome::Applied(version(2))),
+    ]);
+    assert!(run.is_held());
+}

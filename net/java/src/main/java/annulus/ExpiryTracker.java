@@ -127,7 +127,10 @@ final class ExpiryTracker {
         return !unread.isEmpty() || hasReached(expiring, reachMs());
     }
 
-    /** The version is {@link Watcher#ABSENT} if the read has found no value. The feed delivers a newer version. */
+    /**
+     * The version is {@link Watcher#ABSENT} if the read has found no value. A key with a newer version is read again
+     * too, because a crash can lose that version before the feed delivers it.
+     */
     void onRead(Tracked tracked, Version found, long now, TrackedChanges output) {
         if (!isCurrent(tracked)) {
             return;
@@ -141,7 +144,7 @@ final class ExpiryTracker {
             long keptUntil = reach + EXPIRED_KEPT;
             long timestamp = tracked.version.timestamp();
             enqueue(tracked, forgettable, Long.compareUnsigned(keptUntil, timestamp) > 0 ? keptUntil : timestamp);
-        } else if (found.compareTo(tracked.version) <= 0) {
+        } else {
             recheck(tracked, surviving, now);
         }
     }

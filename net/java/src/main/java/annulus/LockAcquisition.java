@@ -17,6 +17,9 @@ final class LockAcquisition {
     /** A call whose wait is over gives up after this many writes that have used up half of their lease. */
     private static final int LATE_GRANTS_MAX = 3;
 
+    /** While its own write may still arrive, a call reads the key this often, so that it does not wait for itself. */
+    private static final long UNKNOWN_WRITE_WAIT = 2 * Loop.SECOND;
+
     private final LockClaim claim;
     private final Engine engine;
     private final Sequence<KeyLock> sequence;
@@ -36,6 +39,7 @@ final class LockAcquisition {
     // Guarded by this object, because any thread can end the call.
     private Writes writes = Writes.NOT_APPLIED;
     private long writeDeadline;
+    private long unknownAt;
     private boolean isWriting;
     private boolean isFinished;
 
@@ -104,7 +108,9 @@ final class LockAcquisition {
             read(Wait.WATCHING);
             return;
         }
-        QueueCall call = QueueCall.queue(claim.namespace, claim.key, seen, waiter, startedAt, until - began);
+        boolean isUncertain = mayWaitForItself(began);
+        long wait = isUncertain ? Math.min(until - began, UNKNOWN_WRITE_WAIT) : until - began;
+        QueueCall call = QueueCall.queue(claim.namespace, claim.key, seen, waiter, startedAt, wait);
         call.requireLinearizable("lock");
         call.joinWatch(queueFailures);
         lastQueueCall = call;
@@ -113,6 +119,8 @@ final class LockAcquisition {
             queueFailures = error == null ? 0 : call.watchFailures();
             if (error == null && hasTurn) {
                 write(Watcher.ABSENT, Wait.IN_QUEUE);
+            } else if (error == null && isUncertain) {
+                sequence.pause(Math.min(began + Watcher.INTERVAL_MIN - Loop.time(), left), () -> read(Wait.IN_QUEUE));
             } else if (error == null) {
                 long pause = isQueueRepeated ? began + Watcher.INTERVAL_MIN - Loop.time() : 0;
                 isQueueRepeated = true;
@@ -125,6 +133,10 @@ final class LockAcquisition {
                 sequence.fail(error);
             }
         });
+    }
+
+    private synchronized boolean mayWaitForItself(long now) {
+        return writes == Writes.UNKNOWN && now < unknownAt + claim.lease;
     }
 
     /** The write is no part of the sequence, so that its reply still arrives after the call has ended. */
@@ -157,6 +169,7 @@ final class LockAcquisition {
         isWriting = false;
         if (error instanceof MayBeAppliedException) {
             writes = Writes.UNKNOWN;
+            unknownAt = Loop.time();
             writeDeadline = began + claim.putTimeout();
         } else if (error == null && (writes != Writes.UNKNOWN || began >= writeDeadline)) {
             writes = Writes.ANSWERED;

@@ -59,6 +59,14 @@ class ExpiryTrackerTest {
     }
 
     @Test
+    void keyExpiresIfItsNewerVersionIsLost() {
+        tracker.apply(put(1, 1, 50), output);
+        advance(50);
+        tracker.onRead(tracker.takeDue(0, 10).get(0), put(60, 2, 0).version(), 0, output);
+        assertEquals(1, tracker.takeDue(Long.MAX_VALUE / 2, 10).size());
+    }
+
+    @Test
     void surveyedPutIsStillDelivered() {
         tracker.survey(put(2, 1, 50), output);
         assertEquals(List.of(), delivered());

@@ -21,6 +21,9 @@ pub struct ChangesArguments {
     /// Do not wait for nodes that have crashed or are unreachable. Cursors then name the nodes whose writes may be missing.
     #[arg(long)]
     pub allow_missing_nodes: bool,
+    /// Print a delete when a key expires, and omit the puts that only renew a TTL.
+    #[arg(long)]
+    pub expiry: bool,
     #[command(flatten)]
     pub namespace: InNamespace,
     #[command(flatten)]

@@ -140,7 +140,7 @@ pub enum Command {
         annulus lock report --ns locks -- ./report.sh\n\n\
         ANNULUS_LOCK_TOKEN contains the fencing token. The exit code is 1 if the program fails, 4 \
         if the lock stays taken, and 5 if the lock is lost, which kills the program. If this \
-        command is paused or killed, so is the program's process group.")]
+        command is paused or killed, so is the program.")]
     Lock(LockArguments),
     /// Print the items of a group in order.
     #[command(after_help = "Examples:\n  \

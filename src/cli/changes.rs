@@ -1,12 +1,13 @@
 //! `annulus changes`: the change feed of a namespace as JSON lines.
 //!
 //! Invariant: a cursor is printed after all records that it covers. Without `--follow`, exit code 0 means that the last line
-//! is a cursor which covers every write acknowledged before the command started, except those of the nodes that it names.
+//! is a cursor which covers every write acknowledged before the command started, except, in an `lww` namespace or with
+//! `--allow-missing-nodes`, those of the nodes that it names.
 
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStringExt;
 
-use annulus_engine::model::WallMicros;
+use annulus_engine::model::{Kind, WallMicros};
 use annulus_net::client::{ChangeBatch, ChangesOptions, Cursor, Error};
 use annulus_net::wire::Status;
 
@@ -25,6 +26,7 @@ pub(super) fn run(arguments: ChangesArguments) -> Outcome {
         ChangesOptions::default().with_prefix(arguments.prefix.into_vec()).with_timeout(timeout);
     (options.since, options.follows) = (arguments.since, arguments.follow);
     options.allows_missing_nodes = arguments.allow_missing_nodes;
+    options.reports_expiry = arguments.expiry;
     let mut output = Output::stdout();
     let (mut printed, mut outcome) = (Ok(()), Ok(Exit::Success));
     for batch in namespace.changes(options) {
@@ -34,7 +36,9 @@ pub(super) fn run(arguments: ChangesArguments) -> Outcome {
                 continue;
             }
             Err(error) => Err(failure_of(error)),
-            Ok(batch) => text_of(&batch, clock.now()),
+            Ok(batch) => {
+                text_of(&batch, clock.now(), Some(clock.now()).filter(|_| !arguments.expiry))
+            }
         };
         match text {
             Ok(text) => printed = write(&mut output, &text),
@@ -61,11 +65,24 @@ fn write(output: &mut Output, text: &str) -> io::Result<()> {
     output.flush()
 }
 
-fn text_of(batch: &ChangeBatch, now: WallMicros) -> Result<String, Failure> {
+/// A value that has expired by `expired_by` is printed as a delete. Without that time, the feed itself reports expiry.
+fn text_of(
+    batch: &ChangeBatch,
+    now: WallMicros,
+    expired_by: Option<WallMicros>,
+) -> Result<String, Failure> {
     let mut text = String::new();
     for record in &batch.records {
-        for line in lines_of(record, now, LineOptions { versions: true, time_left: false })? {
-            text.push_str(&line.to_json(now));
+        let options = LineOptions { versions: true, time_left: false };
+        for line in lines_of(record, expired_by.unwrap_or_default(), options)? {
+            let json = line.to_json(now);
+            match json
+                .strip_suffix("}\n")
+                .filter(|_| record.kind == Kind::Delete && record.expiry_ms != 0)
+            {
+                Some(fields) => text += &format!("{fields},\"expired\":true}}\n"),
+                None => text += &json,
+            }
         }
     }
     text.extend(batch.cursor.map(cursor_line));

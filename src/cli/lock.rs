@@ -3,6 +3,7 @@
 //! Invariant: the lock is released only after the program has ended. If the lock is lost, the program is killed before
 //! the key expires. `watchdog.rs` stops or kills it if this process is stopped or killed.
 
+mod c_library;
 mod program;
 mod terminal;
 mod watchdog;
@@ -95,7 +96,7 @@ fn supervise(
     }
     program.signal(libc::SIGTERM);
     for _ in 0..grace.min(Duration::from_secs(5)).as_millis() / POLL_INTERVAL.as_millis() {
-        program.allow_grace();
+        program.report();
         std::thread::sleep(POLL_INTERVAL);
     }
     loop {

@@ -63,6 +63,24 @@ fn watch_prints_a_line_for_each_state() {
 }
 
 #[test]
+fn changes_reports_an_expiry_and_omits_a_renewal() {
+    let dir = scratch();
+    let server = start(&dir);
+    let run = |arguments: &[&str]| drop(server.cli(arguments).expect_code(0));
+    run(&["ns", "set", "exact", "--changes", "1h"]);
+    run(&["put", "member", "v", "--ttl", "1h", "--ns", "exact"]);
+    let (mut feed, lines) = spawn(&server, &["changes", "--follow", "--expiry"]);
+    let mut records =
+        lines.map(|line| line.parse::<Value>().unwrap()).filter(|it| it["cursor"].is_null());
+    assert_eq!(records.next().unwrap()["value"], "v");
+    run(&["put", "member", "v", "--ttl", "2s", "--ns", "exact"]);
+    let expiry = records.next().unwrap();
+    assert!(expiry["deleted"] == true && expiry["expired"] == true, "{expiry}");
+    feed.kill().unwrap();
+    feed.wait().unwrap();
+}
+
+#[test]
 fn lock_runs_one_program_at_a_time_and_stops_it_after_a_loss() {
     let dir = scratch();
     let server = start(&dir);
@@ -162,8 +180,12 @@ fn program_does_not_run_while_its_paused_lock_command_loses_the_lock() {
     let marker = dir.path().join("second");
     let script =
         format!("echo ready; until [ -e {} ]; do sleep 0.02; done; echo overlap", marker.display());
-    let (first, mut lines) = spawn(&server, &["lock", "k", "--ttl=4s", "--", "sh", "-c", &script]);
+    // `timeout` leaves the process group. The lock command finds the new one well before its second renewal.
+    let (first, mut lines) =
+        spawn(&server, &["lock", "k", "--ttl=6s", "--", "timeout", "60", "sh", "-c", &script]);
     assert_eq!(lines.next().unwrap(), "ready");
+    let (watch, states) = spawn(&server, &["watch", "k", "--limit", "3"]);
+    assert_eq!((states.count(), code(watch)), (3, Some(0)));
     send_signal(first.id().try_into().unwrap(), libc::SIGSTOP);
     let script = format!("touch {}; sleep 0.3", marker.display());
     assert_eq!(code(spawn(&server, &["lock", "k", "--", "sh", "-c", &script]).0), Some(0));

@@ -881,7 +881,7 @@ fn net_has_no_unsafe_outside_its_drivers() {
         |source| source.is_in(NET_PATHS) && !source.is_in(&["net/src/driver/"]),
         &["unsafe"],
         // It declares one function of the C library.
-        |source, _| source.path == "net/client/src/client/at_exit.rs",
+        |source, _| source.path == "net/client/src/client/c_library.rs",
     );
     assert_none("unsafe outside net's drivers", &found);
 }

@@ -5,15 +5,19 @@
 use std::io::{self, IsTerminal as _};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Command, ExitStatus};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use libc::pid_t;
 
+use super::c_library::{check, kill};
 use super::terminal::Terminal;
 use super::watchdog::Watchdog;
 
 /// A process can stop itself just after its group was continued, so that is repeated this often.
 const CONTINUATIONS: u32 = 5;
+
+/// The pause between two searches for process groups, as a multiple of the duration of one.
+const SEARCH_PAUSE_FACTOR: u32 = 50;
 
 pub(super) struct Program {
     pid: pid_t,
@@ -25,6 +29,9 @@ pub(super) struct Program {
     /// It has the terminal whenever this process would.
     wants_terminal: bool,
     continuations: u32,
+    /// The groups of its processes besides that of the watchdog. `timeout` creates one, for example.
+    groups: Vec<pid_t>,
+    next_search: Option<Instant>,
 }
 
 impl Program {
@@ -48,6 +55,8 @@ impl Program {
             // In a pipeline, another command may need the terminal.
             wants_terminal: io::stdin().is_terminal() && io::stdout().is_terminal(),
             continuations: 0,
+            groups: Vec::new(),
+            next_search: None,
         };
         program.let_run();
         Ok(program)
@@ -75,12 +84,12 @@ impl Program {
 
     /// The lock was held just now. Does for a stopped program what a shell does for its job.
     pub(super) fn let_run(&mut self) {
-        let Some(watchdog) = &mut self.watchdog else { return };
-        let group = watchdog.pid;
-        watchdog.report();
+        let Some(group) = self.watchdog.as_ref().map(|it| it.pid) else { return };
+        self.find_groups(group);
+        self.report();
         if self.stopped_by == Some(libc::SIGTSTP) {
             // Ctrl-Z. The lock is not renewed until this process continues, and the caller then checks it again.
-            kill(-group, libc::SIGSTOP);
+            self.groups.iter().chain([&group]).for_each(|it| kill(-it, libc::SIGSTOP));
             self.terminal.iter_mut().for_each(Terminal::take_back);
             self.stopped_by = Some(libc::SIGSTOP);
             return kill(0, libc::SIGTSTP);
@@ -94,13 +103,28 @@ impl Program {
         }
         if self.continuations > 0 {
             self.continuations -= 1;
-            kill(-group, libc::SIGCONT);
+            self.groups.iter().chain([&group]).for_each(|it| kill(-it, libc::SIGCONT));
         }
     }
 
-    /// The lock is lost. A program that runs may still clean up, and a stopped one stays stopped.
-    pub(super) fn allow_grace(&mut self) {
-        self.watchdog.iter_mut().for_each(Watchdog::report);
+    /// Keeps the watchdog from stopping the program. A stopped one stays stopped.
+    pub(super) fn report(&mut self) {
+        self.watchdog.iter_mut().for_each(|it| it.report(&self.groups));
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "a tool may read the clock; no shard runs here")]
+    fn find_groups(&mut self, known: pid_t) {
+        let began = Instant::now();
+        if self.next_search.is_some_and(|it| began < it) {
+            return;
+        }
+        // SAFETY: the call takes only integers.
+        let group_of = |pid| unsafe { libc::getpgid(pid) };
+        let is_further = |it: &pid_t| *it > 1 && ![known, group_of(0)].contains(it);
+        self.groups = self.processes().into_iter().map(group_of).filter(is_further).collect();
+        self.groups.sort_unstable();
+        self.groups.dedup();
+        self.next_search = Some(began + SEARCH_PAUSE_FACTOR * began.elapsed());
     }
 
     pub(super) fn has_processes(&self) -> bool {
@@ -139,13 +163,4 @@ impl Program {
         }
         found.split_off(1)
     }
-}
-
-pub(super) fn kill(pid: pid_t, signal: i32) {
-    // SAFETY: the call takes only integers.
-    unsafe { libc::kill(pid, signal) };
-}
-
-pub(super) fn check(result: i32) -> io::Result<i32> {
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }

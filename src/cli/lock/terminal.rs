@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd as _;
 
 use libc::pid_t;
 
-use super::program::kill;
+use super::c_library::kill;
 
 pub(super) struct Terminal {
     file: File,

@@ -1,6 +1,6 @@
 //! The leader of the program's process group, which protects the lock when `annulus lock` cannot.
 //!
-//! Invariant: the group is killed when this process ends, and stopped while this process does not report that it holds the
+//! Invariant: the program's groups are killed when this process ends, and stopped while this process does not report that it holds the
 //! lock. The signals that a terminal sends to the group reach this process's group too.
 
 use std::io::{self, PipeReader, PipeWriter, Read as _, Write as _};
@@ -10,10 +10,16 @@ use std::time::Duration;
 
 use libc::pid_t;
 
-use super::program::{check, kill};
+use super::c_library::{check, kill};
 
 /// The process group of `annulus lock`, for the signal handler of the watchdog.
 static OUTER_GROUP: AtomicI32 = AtomicI32::new(0);
+
+/// Most further groups that a report names. A report is then written as a whole.
+const GROUPS_MAX: usize = 64;
+
+/// The further process groups that the program has created, padded with zeros.
+type Report = [[u8; size_of::<pid_t>()]; GROUPS_MAX];
 
 pub(super) struct Watchdog {
     /// Also the ID of the group.
@@ -42,10 +48,11 @@ impl Watchdog {
         Ok(Watchdog { pid, pipe: writer })
     }
 
-    /// The lock is still held.
-    pub(super) fn report(&mut self) {
+    /// The lock is still held, and the program has these further groups.
+    pub(super) fn report(&mut self, groups: &[pid_t]) {
+        let report: Report = std::array::from_fn(|at| groups.get(at).unwrap_or(&0).to_ne_bytes());
         // The pipe is full only if the watchdog is stopped.
-        let _ = self.pipe.write(&[0]);
+        let _ = self.pipe.write(report.as_flattened());
     }
 }
 
@@ -69,15 +76,16 @@ fn watch(mut reader: PipeReader, patience_ms: i32) -> ! {
     }
     let group = std::process::id().cast_signed();
     let mut wanted = libc::pollfd { fd: reader.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+    let mut report: Report = [[0; _]; _];
     loop {
         // SAFETY: the pointer is valid during the call.
-        match unsafe { libc::poll(&raw mut wanted, 1, patience_ms) } {
-            0 => kill(-group, libc::SIGSTOP),
-            1 if reader.read(&mut [0; 256]).is_ok_and(|size| size == 0) => {
-                kill(-group, libc::SIGKILL)
-            }
-            _ => {}
-        }
+        let signal = match unsafe { libc::poll(&raw mut wanted, 1, patience_ms) } {
+            0 => libc::SIGSTOP,
+            1 if reader.read_exact(report.as_flattened_mut()).is_err() => libc::SIGKILL,
+            _ => continue,
+        };
+        let others = report.into_iter().map(pid_t::from_ne_bytes).take_while(|it| *it > 1);
+        others.chain([group]).for_each(|group| kill(-group, signal));
     }
 }
 

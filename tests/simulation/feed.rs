@@ -9,7 +9,9 @@ use annulus_net::wire::status::Status;
 use annulus_node::FeedRule;
 use annulus_node::metadata::member_commands::WEIGH;
 use annulus_tests::calls::{CallMix, Target};
-use annulus_tests::cluster::{ClusterOptions, FULL_DISK_BYTES, FeedOptions, LWW, SimCluster};
+use annulus_tests::cluster::{
+    ClusterOptions, FULL_DISK_BYTES, FeedOptions, LWW, REGISTERS, SimCluster,
+};
 use annulus_tests::feed_scenario::FeedScenario;
 use annulus_tests::scenarios::{assert_mostly_proved, feature_seeds};
 
@@ -475,5 +477,53 @@ fn copy_with_exceptions_works_after_the_other_nodes_have_restarted() {
     cluster.start(2);
     assert!(passes_the_present(&mut cluster));
     assert_eq!(cluster.feed_refusals(Status::CURSOR_TOO_OLD), 0);
+    assert_eq!(violations(cluster), Vec::<String>::new());
+}
+
+/// Three nodes whose readers catch up with a linearizable feed again and again, and need only a majority.
+fn majority_cluster(
+    rule: Option<FeedRule>,
+    change: impl FnOnce(&mut ClusterOptions),
+) -> SimCluster {
+    let mut feeds = prompt_reader();
+    (feeds.is_linearizable, feeds.allows_missing_nodes, feeds.needs_majority) = (true, true, true);
+    (feeds.readers, feeds.catches_up) = (4, true);
+    (feeds.disabled_rule, feeds.retention_ms) = (rule, 3_600_000);
+    cluster_with_feeds(3, feeds, |options| {
+        (options.shards_by_node, options.mix.targets[0].namespace) = (vec![1, 2, 1], REGISTERS);
+        change(options);
+        (options.mix.levels, options.mix.flags) =
+            (vec![Level::Default], vec![OperationFlags::default()]);
+    })
+}
+
+#[test]
+fn linearizable_reader_waits_for_the_writes_that_only_another_live_replica_has() {
+    assert_needed(FeedRule::MajorityWrites, |rule| {
+        let mut cluster = majority_cluster(rule, |options| {
+            // With few writes, a reader ends quickly. With many keys, it finds none through an older record.
+            options.mix.targets[0].keys = 1_000;
+            (options.clients, options.pause_max) = (2, 600 * MS);
+        });
+        // Node 0 receives the writes of node 2 only when it catches up with node 1.
+        cluster.network().cut(0, 2);
+        cluster.network().cut(2, 0);
+        let ended = cluster.final_feed_exceptions().len();
+        cluster.drive(12_000 * MS);
+        assert!(cluster.final_feed_exceptions().len() > ended + 20);
+        cluster
+    });
+}
+
+#[test]
+fn linearizable_copy_ends_when_a_majority_has_returned_from_an_outage() {
+    let mut cluster = majority_cluster(None, |_| {});
+    cluster.crash(2);
+    assert_eq!(missing_in_a_new_copy(&mut cluster), [3]);
+    (0..2).for_each(|node| cluster.crash(node));
+    (0..2).for_each(|node| cluster.start(node));
+    cluster.drive(4_000 * MS);
+    assert_eq!(missing_in_a_new_copy(&mut cluster), [1, 2, 3]);
+    cluster.start(2);
     assert_eq!(violations(cluster), Vec::<String>::new());
 }

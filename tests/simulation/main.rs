@@ -19,6 +19,7 @@ mod gossip;
 mod hedges;
 mod hints;
 mod items;
+mod leases;
 mod log_crash;
 mod moves;
 mod planted_bugs;

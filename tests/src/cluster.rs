@@ -41,6 +41,7 @@ mod hedging;
 mod history_log;
 mod host;
 mod items;
+mod leases;
 pub(crate) mod lockstep;
 pub mod logging;
 mod members;
@@ -87,6 +88,7 @@ use history_log::HistoryLog;
 use host::{Common, Host};
 use items::ItemClients;
 pub(crate) use items::ItemOptions;
+pub use leases::LeaseRules;
 use operator::Operator;
 pub use options::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS};
 use options::{centres, schema};
@@ -155,6 +157,7 @@ pub struct SimCluster {
     redis: RedisClients,
     items: ItemClients,
     feeds: feed::FeedReaders,
+    holders: leases::Holders,
     scripted: scripted::Scripted,
     /// The operator that changes membership; none if membership is fixed.
     membership_operator: Option<usize>,
@@ -344,6 +347,7 @@ impl SimCluster {
             redis: RedisClients::default(),
             items: ItemClients::default(),
             feeds: feed::FeedReaders::default(),
+            holders: leases::Holders::default(),
             scripted: scripted::Scripted::default(),
             membership_operator,
             tended: 0,
@@ -529,7 +533,7 @@ impl SimCluster {
         self.operators.iter_mut().for_each(|operator| operator.is_quiet = true);
         self.redis.set_quiet(true);
         self.items.set_quiet(true);
-        self.feeds.is_quiet = true;
+        (self.feeds.is_quiet, self.holders.is_quiet) = (true, true);
     }
 
     /// Lets clients make calls again.
@@ -545,7 +549,7 @@ impl SimCluster {
         self.hedging.set_quiet(false);
         self.redis.set_quiet(false);
         self.items.set_quiet(false);
-        self.feeds.is_quiet = false;
+        (self.feeds.is_quiet, self.holders.is_quiet) = (false, false);
         self.resume_feed_readers();
     }
 

@@ -19,6 +19,7 @@ pub mod feed_scenario;
 pub mod history;
 pub mod item_history;
 pub mod item_scenario;
+pub mod lease_scenario;
 pub mod ledger;
 pub mod log_scenario;
 pub mod model;

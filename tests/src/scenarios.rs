@@ -14,6 +14,7 @@ use crate::engine_scenario::{self, CrashScenario};
 use crate::faults;
 use crate::feed_scenario::FeedScenario;
 use crate::item_scenario::ItemScenario;
+use crate::lease_scenario::LeaseScenario;
 use crate::log_scenario::{self, LogScenario};
 use crate::redis_scenario::RedisScenario;
 use crate::workload::Mix;
@@ -79,6 +80,12 @@ pub const SCENARIOS: &[Scenario] = &[
         feature_seeds: 0..8,
         exhaustive_seeds: None,
         body: Body::Tallied(run_watches),
+    },
+    Scenario {
+        name: "leases",
+        feature_seeds: 0..12,
+        exhaustive_seeds: None,
+        body: Body::Tallied(run_leases),
     },
     Scenario {
         exhaustive_seeds: Some(AvailabilityScenario::TABLE_SEEDS),
@@ -239,6 +246,10 @@ fn run_items(seed: u64) {
 
 fn run_feed(seed: u64) -> Tally {
     FeedScenario::draw(seed).run_with_tally().unwrap_or_else(|found| panic!("{found}")).1
+}
+
+fn run_leases(seed: u64) -> Tally {
+    LeaseScenario::draw(seed).run().unwrap_or_else(|found| panic!("{found}")).1
 }
 
 fn run_watches(seed: u64) -> Tally {

@@ -121,6 +121,7 @@ impl SimCluster {
             .chain(self.redis.next_at())
             .chain(self.items.next_at())
             .chain(self.feeds.next_at())
+            .chain(self.holders.next_at())
             .chain(self.network.next_due())
             .chain(self.streams.next_due())
             .min()
@@ -304,6 +305,11 @@ impl SimCluster {
                     self.feeds.deliver(client, key, output, now, &mut actions);
                     self.grant(&mut actions, now);
                 }
+                Delivery::ToClient(client, key, output)
+                    if super::leases::NUMBERS.contains(&client) =>
+                {
+                    self.holders.deliver(client, key, &output, now);
+                }
                 Delivery::ToClient(client, key, output) if client >= operator::FIRST => {
                     let operator = &mut self.operators[(client - operator::FIRST) as usize];
                     match output {
@@ -340,6 +346,7 @@ impl SimCluster {
         self.redis.act(now, &mut actions);
         self.items.act(now, &mut actions);
         self.feeds.act(now, &mut actions);
+        self.holders.act(now, &mut actions);
         self.grant(&mut actions, now);
     }
 
@@ -350,6 +357,7 @@ impl SimCluster {
                 || is_hedging(key)
                 || uses_database(key)
                 || is_item_client(key)
+                || super::leases::NUMBERS.contains(&number)
                 || feed::NUMBERS.contains(&number) =>
             {
                 let shard = u32::try_from(self.rng.below(shards.into())).expect("a few shards");

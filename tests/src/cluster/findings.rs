@@ -205,6 +205,7 @@ impl SimCluster {
     pub fn violations(&self) -> Vec<Violation> {
         let mut found = self.broken.clone();
         found.extend(self.feed_violations());
+        found.extend(self.holders.violations());
         found.extend(self.common.generations.borrow().forks.iter().map(|what| Violation {
             checker: "namespaces",
             key: 0,

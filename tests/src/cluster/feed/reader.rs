@@ -149,8 +149,10 @@ impl Reader {
         let until = if ends { Until::CaughtUp } else { Until::Stopped };
         self.reader =
             ChangesReader::new(self.namespace, self.cursor.unwrap_or_default(), Vec::new(), until);
-        if self.options.allows_missing_nodes && !self.is_finishing {
-            self.reader.allow_missing_nodes(self.exceptions);
+        match self.options.allows_missing_nodes && !self.is_finishing {
+            true if self.options.needs_majority => self.reader.use_majority(self.exceptions),
+            true => self.reader.allow_missing_nodes(self.exceptions),
+            false => {}
         }
         self.reader.limit_pages([1, 300, 1 << 20][self.rng.index(3)]);
         self.started = now;
@@ -221,10 +223,7 @@ impl Reader {
             let _ = connection.wire.send(now, deadline, 0, &command, &mut out);
         }
         self.next_at = connection.until;
-        while let Some((lane, mut request)) = self.reader.next_request() {
-            if self.options.needs_majority && request.exceptions().is_some() {
-                request.flags |= annulus_net::wire::changes::MAJORITY;
-            }
+        while let Some((lane, request)) = self.reader.next_request() {
             match connection.wire.send(
                 now,
                 deadline,

@@ -30,6 +30,9 @@ const CHECKED_AT_ONCE: usize = 512;
 const TAKEN_AT_ONCE: usize = 512;
 /// Floors slow down with rounds once these are this many times less frequent than at light load.
 const SLOW_ROUNDS_FACTOR: u64 = 3;
+/// Rounds are up to this many times more frequent while a feed waits for a majority. It needs two rounds, and while a
+/// node is down, each of them may check all partitions.
+const AWAITED_ROUNDS_FACTOR: u64 = 4;
 
 pub(super) fn first_version(boot_epoch: u64) -> u128 {
     (u128::from(boot_epoch) << BOOT_EPOCH_SHIFT) + 1
@@ -100,10 +103,7 @@ impl Tracking {
         // A new replica waits for the announcement of a confirmed topology, so that one is not delayed.
         let is_epoch_new = self.round_header.is_some_and(|last| last.epoch < self.visible_epoch);
         let promise = self.own_promise(replica);
-        let pause = match self.is_start_waiting(promise) {
-            true => self.options.announce_every,
-            false => self.announce_pause,
-        };
+        let pause = self.pause_before_round(promise);
         let has_paused = self.snapshot_at.is_none_or(|at| now.nanos_since(at) >= pause);
         let handover = self.handover_to_announce(promise);
         let is_handover_new =
@@ -122,6 +122,17 @@ impl Tracking {
         let peers: Vec<PeerShard> = self.peers.keys().copied().collect();
         for peer in peers {
             self.announce_to(peer, now, out);
+        }
+    }
+
+    /// The least time between the last round and the next one.
+    pub(super) fn pause_before_round(&self, promise: Timestamp) -> u64 {
+        if self.is_start_waiting(promise) {
+            self.options.announce_every
+        } else if self.peers.values().any(|peer| peer.awaits_round_after.is_some()) {
+            (self.announce_pause / AWAITED_ROUNDS_FACTOR).max(self.options.announce_every)
+        } else {
+            self.announce_pause
         }
     }
 

@@ -236,6 +236,15 @@ fn floors_slow_down_only_while_rounds_are_slow() {
 }
 
 #[test]
+fn slow_rounds_speed_up_while_a_feed_waits_for_a_majority() {
+    let mut tracking = Tracking::new(NodeId(1), 1, Options::default(), shared(3, 3));
+    tracking.announce_pause = 2_000 * MS;
+    assert_eq!(tracking.pause_before_round(Timestamp::ZERO), 2_000 * MS);
+    tracking.announce_soon(&Node::new());
+    assert_eq!(tracking.pause_before_round(Timestamp::ZERO), 500 * MS);
+}
+
+#[test]
 fn purge_covers_only_writes_that_all_replicas_have() {
     let mut net = Net::new(3, 3);
     for node in 1..=3 {

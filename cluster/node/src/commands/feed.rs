@@ -57,7 +57,10 @@ pub(super) fn stalled_feeds(status: &ClusterStatus) -> Option<(String, String)> 
             "after a restart of any node, wait a minute; otherwise check the log of node {node}"
         )
     };
-    Some((what, format!("{remedy}. To read without it: annulus changes --allow-missing-nodes")))
+    Some((
+        what,
+        format!("{remedy}. To read an lww feed without it: annulus changes --allow-missing-nodes"),
+    ))
 }
 
 impl ClusterStatus {

@@ -154,7 +154,7 @@ impl Follower {
                 (ChangeBatch::default(), Some(error))
             }
         };
-        if failure.is_some() {
+        if failure.is_some() || !batch.records.is_empty() {
             self.shared.update(|contents| contents.set_error(failure));
         }
         Ok(batch)

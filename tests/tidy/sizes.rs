@@ -14,7 +14,7 @@ const LINES_MAX: &[(&str, usize)] = &[
     ("engine/", 42_200),
     ("engine/model/", 4_400),
     ("net/", 6_300),
-    ("net/client/", 17_900),
+    ("net/client/", 18_000),
     ("net/conformance/", 5_100),
     ("net/python/", 3_700),
     ("net/redis/", 6_900),

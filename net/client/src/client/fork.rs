@@ -20,6 +20,7 @@ use std::task::Poll;
 
 use annulus_wire::status::Status;
 
+use super::c_library::word_cleared_by_fork;
 use super::pool::Pool;
 use super::types::{Error, Result};
 use super::{Client, Effect};
@@ -29,8 +30,14 @@ use super::{Client, Effect};
 pub(super) struct Process(u32);
 
 impl Process {
+    /// Remembers the ID where that is safe, because every operation asks for it twice.
+    #[inline]
     pub(super) fn current() -> Process {
-        Process(std::process::id())
+        let Some(known) = word_cleared_by_fork() else { return Process(std::process::id()) };
+        if known.load(Ordering::Relaxed) == 0 {
+            known.store(std::process::id(), Ordering::Relaxed);
+        }
+        Process(known.load(Ordering::Relaxed))
     }
 
     pub(super) fn is_current(self) -> bool {

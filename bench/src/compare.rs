@@ -45,7 +45,7 @@ pub struct CompareArgs {
     #[arg(long, value_delimiter = ',', value_name = "PROGRAM,...")]
     with: Vec<String>,
     /// Number of keys.
-    #[arg(long, default_value_t = 100_000)]
+    #[arg(long, default_value_t = 100_000, value_parser = crate::counts::parse_count)]
     keys: u64,
     /// Size of a value in bytes.
     #[arg(long, default_value_t = 100)]

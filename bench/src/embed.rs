@@ -71,7 +71,7 @@ pub struct EmbedArgs {
     #[arg(long)]
     dir: PathBuf,
     /// Number of keys.
-    #[arg(long, default_value_t = 5_000_000)]
+    #[arg(long, default_value_t = 5_000_000, value_parser = crate::counts::parse_count)]
     keys: u64,
     /// Size of a value in bytes.
     #[arg(long, default_value_t = 1024)]

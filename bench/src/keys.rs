@@ -2,7 +2,7 @@
 //!
 //! The zipfian generator is Gray et al., "Quickly generating billion-record synthetic databases"
 //! (SIGMOD 1994), as YCSB uses it. That method requires an exponent below 1, so other exponents use
-//! rejection-inversion (Hörmann and Derflinger, 1996). Ranks are scattered over the key space by a hash.
+//! rejection-inversion (Hörmann and Derflinger, 1996). Ranks are scattered over the key space by a permutation.
 
 use annulus_engine::model::rng::Rng;
 
@@ -14,6 +14,21 @@ pub fn mix(x: u64) -> u64 {
     h = (h ^ (h >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     h = (h ^ (h >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
     h ^ (h >> 31)
+}
+
+/// A pseudo-random permutation of `0..count`. It permutes the next power of two until the result is in range.
+#[inline]
+fn scatter(mut id: u64, count: u64) -> u64 {
+    let bits = count.ilog2() + 1;
+    loop {
+        for _ in 0..2 {
+            id = id.wrapping_add(1).wrapping_mul(0x9E37_79B9_7F4A_7C15) & (u64::MAX >> (64 - bits));
+            id ^= id >> bits.div_ceil(2);
+        }
+        if id < count {
+            return id;
+        }
+    }
 }
 
 /// Largest Zipf exponent. With it, one key receives 99.9% of the requests.
@@ -169,7 +184,7 @@ impl KeyChooser {
     pub fn next(&self, newest: u64, rng: &mut Rng) -> u64 {
         match self.distribution {
             Distribution::Uniform => rng.below(newest),
-            Distribution::Zipf(_) => mix(self.zipf.rank(self.count, rng)) % newest,
+            Distribution::Zipf(_) => scatter(self.zipf.rank(self.count, rng) % newest, newest),
             Distribution::Latest => newest - 1 - self.zipf.rank(self.count, rng).min(newest - 1),
         }
     }
@@ -260,6 +275,17 @@ mod tests {
                 let is_close = (drawn - expected).abs() <= 4.0 * expected.sqrt() + 1.0;
                 assert!(is_close, "theta {theta}, rank {rank}: {drawn} instead of {expected}");
             }
+        }
+    }
+
+    #[test]
+    fn zipf_reaches_every_key() {
+        for count in [1, 2, 3, 255, 256, 1000] {
+            let (chooser, mut rng) =
+                (KeyChooser::new(Distribution::Zipf(0.99), count), Rng::new(1));
+            let drawn: std::collections::BTreeSet<u64> =
+                (0..200_000).map(|_| chooser.next(count, &mut rng)).collect();
+            assert!(drawn.into_iter().eq(0..count), "{count} keys");
         }
     }
 

@@ -7,6 +7,7 @@ mod backend;
 mod bare;
 pub mod cli;
 pub mod compare;
+mod counts;
 #[cfg(feature = "uring")]
 pub mod embed;
 mod etcd;

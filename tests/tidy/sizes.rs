@@ -6,7 +6,7 @@ use crate::{assert_none, sources};
 
 /// The most lines that each crate may have, without its tests, benchmarks and examples.
 const LINES_MAX: &[(&str, usize)] = &[
-    ("bench/", 16_700),
+    ("bench/", 16_800),
     ("bench/rivals/", 400),
     ("cluster/", 25_500),
     ("cluster/backup/", 17_300),

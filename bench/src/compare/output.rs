@@ -61,11 +61,11 @@ pub(super) fn table(comparison: &Comparison) -> String {
             let relative = cpu(run).zip(cpu(&entries[0].run)).map(|(cpu, own)| cpu / own);
             let _ = writeln!(
                 text,
-                "  {:46} {:>12.0} {:>9.1} {:>9.1} {:>12} {:>9}",
+                "  {:46} {:>12.0} {:>9} {:>9} {:>12} {:>9}",
                 label(entry),
                 run.summary.throughput_ops,
-                run.summary.latency_us.p50,
-                run.summary.latency_us.p99,
+                crate::counts::latency_cell(run.summary.latency_us.p50),
+                crate::counts::latency_cell(run.summary.latency_us.p99),
                 figure(cpu(run)),
                 figure(relative)
             );

@@ -63,6 +63,8 @@ pub(crate) struct Chart {
     pub(super) bars: Vec<(String, f64)>,
     /// This many of the first bars are highlighted.
     pub(super) own_bars: usize,
+    /// Lines below the bars of an image, which is shown without the text of a page.
+    pub(super) caveats: Vec<String>,
 }
 
 impl Chart {
@@ -129,6 +131,11 @@ pub(crate) fn svg(charts: &[Chart], footer: &[String]) -> String {
             let _ = write!(description, " {name} {value}. ");
             y += 23;
         }
+        for caveat in chart.caveats.iter().map(|it| escape(it)) {
+            body += &line("small", y + 13, &caveat);
+            let _ = write!(description, "{caveat}. ");
+            y += 18;
+        }
         y += 4;
     }
     for text in footer {
@@ -156,8 +163,13 @@ mod tests {
     #[test]
     fn bars_are_proportional_labelled_and_escaped() {
         let bars = vec![("<a>".to_owned(), 1_200_000.0), ("b".to_owned(), 300_000.0)];
-        let chart =
-            Chart { title: "x & y".to_owned(), metric: Metric::Throughput, bars, own_bars: 1 };
+        let chart = Chart {
+            title: "x & y".to_owned(),
+            metric: Metric::Throughput,
+            bars,
+            own_bars: 1,
+            caveats: Vec::new(),
+        };
         let html = chart.to_html();
         assert!(html.contains("width:100.0%") && html.contains("width:25.0%"), "{html}");
         let image = svg(&[chart], &["1 < 2".to_owned()]);

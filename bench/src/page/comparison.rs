@@ -106,7 +106,15 @@ impl Compared {
             .filter(|it| roles.contains(&it.info.role))
             .filter_map(bar)
             .collect();
-        Chart { title: self.title.clone(), metric: self.metric, bars, own_bars: self.own().count() }
+        let drawn = |own| self.others(own).filter(|it| roles.contains(&it.info.role));
+        let pairs = self.own().flat_map(|own| drawn(own).map(move |other| (own, other)));
+        let caveats = pairs
+            .filter_map(|(own, other)| {
+                Ratio::new(self.metric, own.rounds(), other.rounds())?.caveat()
+            })
+            .collect();
+        let (title, own_bars) = (self.title.clone(), self.own().count());
+        Chart { title, metric: self.metric, bars, own_bars, caveats }
     }
 
     fn own(&self) -> impl Iterator<Item = &Entry> {
@@ -346,8 +354,14 @@ mod tests {
         ] {
             let entries =
                 vec![entry("a", Role::Own, &[100.0, 90.0, 120.0]), entry("b", Role::Other, rounds)];
-            let summary = compared(Metric::Throughput, entries).summary().concat();
+            let compared = compared(Metric::Throughput, entries);
+            let summary = compared.summary().concat();
             assert!(summary.contains(expected), "{summary}");
+            let image = crate::page::chart::svg(&[compared.chart(&[Role::Own, Role::Other])], &[]);
+            assert_eq!(
+                image.contains(">No clear difference: a and b<"),
+                !summary.contains("times")
+            );
         }
     }
 

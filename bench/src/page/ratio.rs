@@ -68,6 +68,13 @@ impl Ratio {
         let (server, other) = (own.server.to_owned(), other.server.to_owned());
         Some(Ratio { server, other, metric, ratio, least, most, verdict })
     }
+
+    /// What a chart must say beside the two bars, unless the rounds show that they differ.
+    pub(super) fn caveat(&self) -> Option<String> {
+        let Ratio { server, other, .. } = self;
+        (self.verdict != Verdict::Differs)
+            .then(|| format!("No clear difference: {server} and {other}"))
+    }
 }
 
 impl fmt::Display for Ratio {

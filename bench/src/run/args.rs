@@ -73,8 +73,8 @@ pub struct RunArgs {
     /// Fraction of reads in the workload `mixed`.
     #[arg(long, default_value_t = READS_DEFAULT)]
     pub(super) reads: f64,
-    /// Number of keys that exist, or that --preload writes.
-    #[arg(long, default_value_t = 100_000)]
+    /// Number of keys that exist, or that --preload writes, such as 2500, 100k or 1M.
+    #[arg(long, default_value_t = 100_000, value_parser = crate::counts::parse_count)]
     pub(super) keys: u64,
     /// Size of a key in bytes.
     #[arg(long, default_value_t = 16)]
@@ -104,7 +104,7 @@ pub struct RunArgs {
     #[arg(long, default_value = "10s", value_parser = humantime::parse_duration)]
     pub(super) duration: Duration,
     /// Stop after this many requests instead of --duration.
-    #[arg(long, conflicts_with = "duration")]
+    #[arg(long, conflicts_with = "duration", value_parser = crate::counts::parse_count)]
     pub(super) ops: Option<u64>,
     /// Replicas that must acknowledge a write: a number, one, quorum or all.
     #[arg(long, value_parser = parse_level)]

@@ -192,11 +192,11 @@ impl Step {
         let summary = &self.run.summary;
         let codes: Vec<&str> = self.run.warnings.iter().map(|warning| warning.code).collect();
         let row = format!(
-            "{:>9.0} {:>9.0} {:>9.1} {:>10.1} {:>7}  {:11} {}",
+            "{:>9.0} {:>9.0} {:>9} {:>10} {:>7}  {:11} {}",
             self.rate,
             summary.throughput_ops,
-            summary.latency_us.p50,
-            self.percentile_us,
+            crate::counts::latency_cell(summary.latency_us.p50),
+            crate::counts::latency_cell(self.percentile_us),
             self.hits_text(),
             self.verdict.text(),
             codes.join(",")

@@ -85,8 +85,7 @@ pub(super) fn table(measured: &Measurement) -> String {
 }
 
 fn latency_row(name: &str, row: &Latency) -> String {
-    format!(
-        "{name:8} {:>12} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>9.1}",
-        row.count, row.mean, row.p50, row.p90, row.p99, row.p999, row.p9999, row.max
-    )
+    let cells = [row.mean, row.p50, row.p90, row.p99, row.p999, row.p9999, row.max];
+    let cells = cells.map(|micros| format!("{:>9}", crate::counts::latency_cell(micros)));
+    format!("{name:8} {:>12} {}", row.count, cells.join(" "))
 }

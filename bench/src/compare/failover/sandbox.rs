@@ -9,17 +9,21 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
+use std::time::{Duration, Instant};
 
 use crate::compare::process::check_call;
 use crate::compare::{file_error, words};
-use crate::run::Failed;
+use crate::run::{Failed, is_interrupted};
 use crate::terminal::print_message;
 
 /// Distributions assign no groups from here on.
 const GROUP_FIRST: u32 = 60_900;
 /// An image is sparse, and takes only the space that a node writes.
 const DISK_SIZE: u64 = 8 << 30;
+/// How long a tool such as `mount` may take, and how long after a signal.
+const TOOL_TIME_MAX: Duration = Duration::from_secs(60);
+const CLEAN_UP_TIME_MAX: Duration = Duration::from_secs(3);
 /// Thaws the disk when stdin closes, and so also after this program is killed. Nothing can kill a node that waits
 /// for a frozen disk.
 const FREEZE_SCRIPT: &str =
@@ -204,8 +208,27 @@ fn tool(line: &str) -> Command {
 }
 
 fn run(command: &mut Command) -> io::Result<()> {
-    let output = command.output();
+    let output = command.spawn().and_then(|child| wait_within(child, TOOL_TIME_MAX));
     check_output(&command.get_program().to_string_lossy(), output)
+}
+
+/// Waits for a tool whose output fits into its pipes. After a signal, the tool gets only the time to clean up.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the benchmark waits in real time, outside any shard"
+)]
+fn wait_within(mut child: Child, limit: Duration) -> io::Result<Output> {
+    let began = Instant::now();
+    while child.try_wait()?.is_none() {
+        let limit = if is_interrupted() { limit.min(CLEAN_UP_TIME_MAX) } else { limit };
+        if began.elapsed() >= limit {
+            // A process that is blocked in the kernel may never end, so it is not waited for.
+            child.kill()?;
+            return Err(io::Error::other(format!("it did not end within {limit:?}")));
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    child.wait_with_output()
 }
 
 fn check_output(program: &str, output: io::Result<Output>) -> io::Result<()> {
@@ -223,6 +246,12 @@ fn check_output(program: &str, output: io::Result<Output>) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn blocked_tool_fails_at_its_limit() {
+        let error = wait_within(tool("sleep 600").spawn().unwrap(), Duration::from_millis(20));
+        assert_eq!(error.unwrap_err().to_string(), "it did not end within 20ms");
+    }
 
     #[test]
     fn plain_directory_never_counts_as_mounted() {

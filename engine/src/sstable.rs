@@ -29,6 +29,7 @@ mod bloom_filter;
 pub(crate) mod check;
 mod codec;
 mod file_cache;
+mod filter_scheme;
 pub mod format;
 mod groups;
 pub mod index;

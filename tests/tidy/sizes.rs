@@ -8,10 +8,10 @@ use crate::{assert_none, sources};
 const LINES_MAX: &[(&str, usize)] = &[
     ("bench/", 16_800),
     ("bench/rivals/", 400),
-    ("cluster/", 25_500),
+    ("cluster/", 25_600),
     ("cluster/backup/", 17_300),
     ("cluster/node/", 70_900),
-    ("engine/", 42_200),
+    ("engine/", 42_400),
     ("engine/model/", 4_400),
     ("net/", 6_300),
     ("net/client/", 18_000),

@@ -78,6 +78,9 @@ impl AntiEntropy {
         if cx.schema.has(Feature::NamespaceIndex) {
             cx.store.index_namespaces();
         }
+        if cx.schema.has(Feature::NamespaceFilters) {
+            cx.store.filter_by_namespace();
+        }
         feeds.retain_deletes(cx, &replica.tracking);
         cx.limit_compaction_to_agreed_time();
         cx.advance_expiry_horizon(&replica.tracking);

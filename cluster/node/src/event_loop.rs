@@ -317,7 +317,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             self.prefetch_batch
                 .read()
                 .iter()
-                .for_each(|token| tracking.prefetch(token.partition(bits)));
+                .for_each(|(token, _)| tracking.prefetch(token.partition(bits)));
         }
         self.prefetch_batch.fetch(&self.cx.store);
     }

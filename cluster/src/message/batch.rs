@@ -19,6 +19,7 @@ use annulus_net::wire::codec::{Malformed, Reader, Write};
 
 pub use self::keys::{KeyAccepts, KeyPrepare, KeyPrepares, KeyPromises, KeyProposal};
 use super::codec::{flag, key};
+use super::peek::Access;
 use super::{PeerMessage, RECORD_HEADER_SIZE, envelope, kind, record};
 
 /// Most requests in one message.
@@ -247,21 +248,36 @@ impl<'a> DigestsDone<'a> {
 /// any bytes are accepted.
 #[inline]
 pub fn peek_tokens(envelope: &[u8], mut add: impl FnMut(Token, bool)) {
+    peek_accesses(envelope, |access| {
+        let (token, is_write) = access.split();
+        add(token, is_write);
+    });
+}
+
+/// As [`peek_tokens`], with the namespace of a read.
+#[inline]
+pub fn peek_accesses(envelope: &[u8], mut add: impl FnMut(Access)) {
     match BatchMessage::decode(envelope::open(envelope).1) {
         Some(Ok(BatchMessage::Writes(Writes { mut records, .. }))) => {
             while let Some(header) = records.first_chunk::<RECORD_HEADER_SIZE>() {
                 let (token, size) = record::peek(header);
-                add(token, true);
+                add(Access::Write(token));
                 records = records.get(size..).unwrap_or_default();
             }
         }
         Some(Ok(BatchMessage::Digests(digests))) => {
-            digests.keys().flatten().for_each(|(token, _)| add(token, false));
+            digests
+                .keys()
+                .flatten()
+                .for_each(|(token, _)| add(Access::Read(token, digests.namespace)));
         }
         Some(Ok(BatchMessage::KeyPrepares(prepares))) => {
-            prepares.requests().flatten().for_each(|it| add(it.request.token, false));
+            let requests = prepares.requests().flatten().map(|it| it.request);
+            requests.for_each(|it| add(Access::Read(it.token, it.namespace)));
         }
-        Some(Ok(BatchMessage::KeyAccepts(accepts))) => accepts.peek_tokens(|it| add(it, true)),
+        Some(Ok(BatchMessage::KeyAccepts(accepts))) => {
+            accepts.peek_tokens(|it| add(Access::Write(it)))
+        }
         _ => {}
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: only a hint. Nothing is checked, and any bytes are accepted.
 
-use annulus_engine::model::Token;
+use annulus_engine::model::{NamespaceId, Token};
 use annulus_net::wire::frame::Opcode;
 
 use super::{PeerMessage, envelope, kind};
@@ -13,11 +13,39 @@ const HEAD_SIZE: usize = 17;
 /// The same for a linearizable key: kind, id, epoch and a timestamp.
 const KEY_HEAD_SIZE: usize = 21;
 
+/// The key of a request.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// A key that will be read.
+    Read(Token, NamespaceId),
+    /// A key that will be written.
+    Write(Token),
+}
+
+impl Access {
+    /// The token, and whether it is a write.
+    pub(super) fn split(self) -> (Token, bool) {
+        match self {
+            Access::Read(token, _) => (token, false),
+            Access::Write(token) => (token, true),
+        }
+    }
+}
+
 /// The token of the key that a read or write is about, and whether it is a write. `envelope` is a message behind
 /// the sender's mark, if it has one.
 #[inline]
 #[must_use]
 pub fn token(envelope: &[u8]) -> Option<(Token, bool)> {
+    access(envelope).map(Access::split)
+}
+
+/// As [`token`], with the namespace of a read.
+#[doc(hidden)]
+#[inline]
+#[must_use]
+pub fn access(envelope: &[u8]) -> Option<Access> {
     let (_, message) = envelope::open(envelope);
     let (head_size, is_write) = match *message.first()? {
         kind::WRITE => (HEAD_SIZE, true),
@@ -26,8 +54,12 @@ pub fn token(envelope: &[u8]) -> Option<(Token, bool)> {
         kind::KEY_REQUEST => (KEY_HEAD_SIZE, false),
         _ => return None,
     };
-    let token = message.get(head_size..)?.first_chunk()?;
-    Some((Token(u64::from_le_bytes(*token)), is_write))
+    let (token, rest) = message.get(head_size..)?.split_first_chunk()?;
+    let token = Token(u64::from_le_bytes(*token));
+    Some(match is_write {
+        true => Access::Write(token),
+        false => Access::Read(token, NamespaceId(u32::from_le_bytes(*rest.first_chunk()?))),
+    })
 }
 
 /// How a message ends, if it may end with a schema.
@@ -99,6 +131,9 @@ mod tests {
                 let mut bytes: Vec<u8> = envelope::mark(splits).into_iter().collect();
                 message.encode(&mut bytes);
                 assert_eq!(super::token(&bytes), expected);
+                if expected == Some((token, false)) {
+                    assert_eq!(access(&bytes), Some(Access::Read(token, namespace)));
+                }
                 for len in 0..bytes.len() {
                     let found = super::token(&bytes[..len]);
                     assert!(found.is_none() || found == expected);

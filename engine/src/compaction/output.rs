@@ -222,6 +222,9 @@ impl<D: Disk> Output<D> {
         if self.tables.indexes_namespaces() {
             writer.index_namespaces();
         }
+        if self.tables.filters_by_namespace() {
+            writer.filter_by_namespace();
+        }
         Ok(())
     }
 

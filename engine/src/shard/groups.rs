@@ -195,7 +195,8 @@ async fn span_of<F: crate::disk::File>(
     group: &GroupSize,
 ) -> Result<Option<Range<u64>>> {
     let range = ItemRange::new(&group.group, &[], &[]);
-    let Some(range) = range.filter(|_| table.may_contain(group.token)) else { return Ok(None) };
+    let may_contain = table.may_contain_key(group.token, group.namespace, group.token);
+    let Some(range) = range.filter(|_| may_contain) else { return Ok(None) };
     let first = table.block_of(group.token, group.namespace, range.first()).await?;
     let last = table.block_of(group.token, group.namespace, range.end()).await?;
     Ok(first.zip(last).map(|(first, last)| first.offset..last.offset + u64::from(last.len)))

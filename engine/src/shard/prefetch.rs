@@ -22,13 +22,22 @@ const GROUP_LEN: usize = 32;
 type Group<T> = SmallVec<[T; GROUP_LEN]>;
 
 impl<D: Disk, R: Runtime> Shard<D, R> {
-    /// Prefetches the records of keys that will be read, from the active memtable or from the cache.
+    /// As [`Self::prefetch_reads`], for keys of namespace 0.
     pub fn prefetch(&self, tokens: &[Token]) {
-        let memory = self.state.memory.borrow();
         for group in tokens.chunks(GROUP_LEN) {
-            group.iter().for_each(|token| memory.prefetch(*token));
-            let absent: Group<Token> =
-                group.iter().copied().filter(|token| !memory.prefetch_entry(*token)).collect();
+            self.prefetch_reads(
+                &group.iter().map(|it| (*it, NamespaceId(0))).collect::<Group<_>>(),
+            );
+        }
+    }
+
+    /// Prefetches the records of keys that will be read, from the active memtable or from the cache.
+    pub fn prefetch_reads(&self, keys: &[(Token, NamespaceId)]) {
+        let memory = self.state.memory.borrow();
+        for group in keys.chunks(GROUP_LEN) {
+            group.iter().for_each(|(token, _)| memory.prefetch(*token));
+            let absent: Group<_> =
+                group.iter().copied().filter(|(token, _)| !memory.prefetch_entry(*token)).collect();
             // A single key has nothing to overlap with.
             if absent.len() > 1 {
                 self.prefetch_from_tables(&absent);
@@ -80,20 +89,23 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     }
 
     /// Follows each token into the newest table whose filter has it.
-    fn prefetch_from_tables(&self, tokens: &[Token]) {
+    fn prefetch_from_tables(&self, keys: &[(Token, NamespaceId)]) {
         let (set, cache) = (self.state.tables.current(), self.state.cache.borrow());
         let mut candidates = Group::new();
-        for &token in tokens {
+        for &(token, namespace) in keys {
             let tables = set.candidates(token);
-            tables.prefetch(token);
+            tables.prefetch_key(token, namespace);
             cache.rows().prefetch_address(token);
-            candidates.push((token, tables));
+            candidates.push(tables);
         }
         let mut tables = Group::new();
-        for (token, candidates) in &mut candidates {
+        for ((token, namespace), candidates) in keys.iter().zip(&mut candidates) {
             let count = candidates.len();
-            let found = candidates.enumerate().find(|(_, it)| it.table.may_contain(*token));
-            set.exclusions.set(*token, found.as_ref().map_or(count, |(position, _)| *position));
+            let found = candidates
+                .enumerate()
+                .find(|(_, it)| it.table.may_contain_key(*token, *namespace, *token));
+            let excluded = found.as_ref().map_or(count, |(position, _)| *position);
+            set.exclusions.set(*token, *namespace, excluded);
             if let Some((_, found)) = found {
                 found.table.prefetch_directory(*token);
                 cache.rows().prefetch_entries(*token);

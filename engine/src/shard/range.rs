@@ -130,8 +130,10 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             let tables = set.candidates(token).map(|candidate| candidate.table);
             let tables =
                 tables.filter(|table| Some(table.meta().max_timestamp) > page.request.newer_than);
-            let mut cursors: Vec<_> =
-                tables.filter(|table| table.may_contain(token)).map(Cursor::new).collect();
+            let mut cursors: Vec<_> = tables
+                .filter(|table| table.may_contain_key(token, page.request.namespace, token))
+                .map(Cursor::new)
+                .collect();
             while !page.request.range.is_empty() {
                 // Beyond the expected count, as among many tombstones, the reads grow with the page.
                 let wanted = page.request.expected_count.abs_diff(page.examined_items);

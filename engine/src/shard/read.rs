@@ -188,8 +188,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let set = state.tables.current();
         let floor = in_memory.map(|found| found.version());
         let candidates = set.candidates(token);
-        let position = set.exclusions.get(token).unwrap_or_else(|| {
-            candidates.prefetch(token);
+        let position = set.exclusions.get(token, namespace).unwrap_or_else(|| {
+            candidates.prefetch_key(token, namespace);
             0
         });
         let incarnation = memory.replicas().incarnation(token);
@@ -264,6 +264,13 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
     }
 
+    /// Makes the filters of all later tables distinguish equal keys of different namespaces. Releases before 0.6.0
+    /// refuse such tables.
+    #[doc(hidden)]
+    pub fn filter_by_namespace(&self) {
+        self.state.tables.filter_by_namespace();
+    }
+
     /// The steps of a read in order, with their results, as JSON for humans. Allocates for each
     /// step, and reads nothing from disk.
     #[must_use]
@@ -280,7 +287,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             }
             let table = candidate.table;
             let id = table.id().0;
-            if !table.may_contain_key(token, token.for_key(namespace, key)) {
+            if !table.may_contain_key(token, namespace, token.for_key(namespace, key)) {
                 steps.push(format!(r#"{{"step":"filter","table":{id},"says":"absent"}}"#));
                 continue;
             }
@@ -431,7 +438,7 @@ impl Search {
             let table = candidate.table;
             'table: {
                 if self.is_above(table.entry().summary.max_timestamp)
-                    || !table.may_contain_key(token, entry)
+                    || !table.may_contain_key(token, namespace, entry)
                 {
                     break 'table;
                 }

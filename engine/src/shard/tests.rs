@@ -19,6 +19,7 @@ mod ingest;
 mod journal;
 mod limits;
 mod loss;
+mod namespace_filters;
 mod poison;
 mod prefetch;
 mod range;

@@ -99,7 +99,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
         let (set, entry) = (self.state.tables.current(), token.for_key(namespace, key));
         set.candidates(token).any(|it| {
-            it.table.entry().summary.max_timestamp > floor && it.table.may_contain_key(token, entry)
+            it.table.entry().summary.max_timestamp > floor
+                && it.table.may_contain_key(token, namespace, entry)
         })
     }
 }

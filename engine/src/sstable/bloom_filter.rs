@@ -1,5 +1,5 @@
-//! Blocked bloom filter over tokens: may a table hold this key? Each record has an entry, which is
-//! [`Token::for_key`], and each group of items has one more, which is its token.
+//! Blocked bloom filter over tokens: may a table hold this key? Each record has an entry, and
+//! each group of items has one more: see `filter_scheme.rs`.
 //!
 //! Invariant: no false negative. A probe touches one 64-byte block, one cache line: the block is
 //! chosen by the high half of `remix`, and in it one bit in each of eight 64-bit lanes by the low

@@ -5,8 +5,8 @@
 //! header in the file, and cover everything after the checksum field up to the section's end,
 //! padding included, so that scrub finds every flipped bit.
 //!
-//! Version 2 adds blocks in parts, and version 3 the filter entries of ordered items. A table is written
-//! in the lowest version that has all its features.
+//! Version 2 adds blocks in parts, version 3 the filter entries of ordered items, and version 4 filter entries that
+//! include the namespace. A table is written in the lowest version that has all its features.
 
 use std::mem::{offset_of, size_of};
 use std::path::{Path, PathBuf};
@@ -31,7 +31,11 @@ pub const DATA_LEN_MAX: u64 = (1 << 32) * BLOCK_UNIT as u64 - SECTOR as u64;
 /// First bytes of a footer.
 pub const MAGIC: u64 = u64::from_le_bytes(*b"ANULSST1");
 /// Greatest version of the format that this code reads and writes.
-pub const FORMAT_VERSION: u32 = 3;
+pub const FORMAT_VERSION: u32 = 4;
+/// Version of a table whose filter entries include the namespace.
+pub(super) const FORMAT_VERSION_NAMESPACES: u32 = 4;
+/// Version of a table with items, whose filter entries do not include the namespace.
+pub(super) const FORMAT_VERSION_ITEMS: u32 = 3;
 /// Version of a table with blocks in parts, and without items.
 pub(super) const FORMAT_VERSION_PARTS: u32 = 2;
 /// Version of a table without blocks in parts and without items.

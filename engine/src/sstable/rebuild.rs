@@ -9,6 +9,7 @@ use std::rc::Rc;
 
 use super::block::{Block, HEADER};
 use super::bloom_filter::BlockedBloom;
+use super::filter_scheme::FilterScheme;
 use super::format::{BLOCK_UNIT, BlockHandle, BlockHeader, Footer, TableIdentity, corrupt};
 use super::index::{IndexBuilder, TokenIndex};
 use super::table::read_span;
@@ -170,13 +171,14 @@ pub(super) async fn filter<F: File>(
     let bits = footer.filter_len.saturating_mul(8) / footer.record_count;
     let bits = u32::try_from(bits.clamp(4, 32)).expect("clamped");
     let mut filter = BlockedBloom::with_capacity_in_steps(key_count, bits).await;
+    let scheme = FilterScheme::of(footer);
     let mut walk = Walk::new(file, identity, 0..footer.data_len, footer.block_count as usize);
     loop {
         match walk.next().await {
             Ok(Some(block)) => {
-                for record in block.iter() {
-                    filter.insert(record.token.for_key(record.namespace, record.key));
-                    filter.insert_group(record.token);
+                for RecordRef { token, namespace, key, .. } in block.iter() {
+                    filter.insert(scheme.entry(token.for_key(namespace, key), namespace));
+                    filter.insert_group(scheme.entry(token, namespace));
                 }
             }
             Ok(None) => return Ok(filter),

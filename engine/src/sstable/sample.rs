@@ -70,7 +70,7 @@ impl<F: File> Table<F> {
         bytes_read: &mut u64,
         read: impl FnOnce(&RecordRef<'_>) -> T,
     ) -> Result<Option<T>> {
-        if !self.may_contain_key(token, token.for_key(namespace, key)) {
+        if !self.may_contain_key(token, namespace, token.for_key(namespace, key)) {
             return Ok(None);
         }
         let Some(handle) = self.block_of(token, namespace, key).await? else { return Ok(None) };

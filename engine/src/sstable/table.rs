@@ -19,6 +19,7 @@ use super::bad_sectors;
 use super::block::Block;
 use super::bloom_filter::BlockedBloom;
 use super::file_cache::TableFile;
+use super::filter_scheme::FilterScheme;
 use super::format::{
     BlockHandle, Footer, Invalid, SECTOR, TableId, TableIdentity, TableMeta, corrupt,
     decode_partitions,
@@ -60,6 +61,7 @@ pub struct Table<F> {
     identity: TableIdentity,
     meta: TableMeta,
     resident: Resident,
+    scheme: FilterScheme,
     groups: Box<[GroupSize]>,
     namespaces: Option<Box<NamespaceIndex>>,
     /// The offsets of blocks that must not be read, and the offset at which their damage is reported.
@@ -157,7 +159,18 @@ tracing::warn!(%path, offset, what, "ignoring the damaged namespaces section of 
         let (meta, alignment) = (TableMeta::new(&footer, partitions), file.alignment());
         drop(open);
         let (file, condemned) = (table_file, RefCell::default());
-        Ok(Table { file, alignment, identity, meta, resident, groups, namespaces, condemned })
+        let scheme = FilterScheme::of(&footer);
+        Ok(Table {
+            file,
+            alignment,
+            identity,
+            meta,
+            resident,
+            scheme,
+            groups,
+            namespaces,
+            condemned,
+        })
     }
 
     /// Properties of the table that are known without reading blocks.
@@ -237,7 +250,7 @@ tracing::warn!(%path, offset, what, "ignoring the damaged namespaces section of 
         self.resident.index.fixed()
     }
 
-    /// The filter.
+    /// The filter. From table version 4, its entries are not tokens: use [`Table::may_contain`].
     #[must_use]
     pub fn filter(&self) -> &BlockedBloom {
         self.resident.filter.fixed()
@@ -289,16 +302,21 @@ tracing::warn!(%path, offset, what, "ignoring the damaged namespaces section of 
         Ok(())
     }
 
-    /// Whether the table may hold a key with this token. False is certain.
+    /// Whether the table may hold a key with this token, in any namespace. False is certain.
     #[inline]
     #[must_use]
     pub fn may_contain(&self, token: Token) -> bool {
-        self.may_contain_key(token, token)
+        match self.scheme {
+            FilterScheme::Keys => self.may_contain_key(token, NamespaceId(0), token),
+            FilterScheme::KeysOfNamespaces => self.meta.token_range().contains(token),
+        }
     }
 
-    /// Whether the table may hold the key of this token whose [`Token::for_key`] is `entry`. False is certain.
+    /// Whether the table may hold a key of the namespace with this token. False is certain. `own` is the key's
+    /// [`Token::for_key`], or the token itself for any item of a group.
     #[inline]
-    pub(crate) fn may_contain_key(&self, token: Token, entry: Token) -> bool {
+    pub(crate) fn may_contain_key(&self, token: Token, namespace: NamespaceId, own: Token) -> bool {
+        let entry = self.scheme.entry(own, namespace);
         self.meta.first_token <= token
             && token <= self.meta.last_token
             && self.resident.filter.with(|filter| filter.may_contain(entry)).unwrap_or(true)
@@ -307,7 +325,13 @@ tracing::warn!(%path, offset, what, "ignoring the damaged namespaces section of 
     /// Prefetches the memory that [`Table::may_contain`] will read.
     #[inline]
     pub fn prefetch(&self, token: Token) {
-        self.resident.filter.with(|filter| filter.prefetch(token));
+        self.prefetch_filter(token, NamespaceId(0));
+    }
+
+    /// Prefetches the memory that [`Table::may_contain_key`] will read.
+    #[inline]
+    pub(crate) fn prefetch_filter(&self, own: Token, namespace: NamespaceId) {
+        self.resident.filter.with(|filter| filter.prefetch(self.scheme.entry(own, namespace)));
     }
 
     /// Prefetches the memory that [`Table::locate`] reads first.
@@ -615,7 +639,7 @@ tracing::warn!(%path, offset, what, "ignoring the damaged namespaces section of 
         namespace: NamespaceId,
         key: &[u8],
     ) -> Result<Option<Record>> {
-        if !self.may_contain_key(token, token.for_key(namespace, key)) {
+        if !self.may_contain_key(token, namespace, token.for_key(namespace, key)) {
             return Ok(None);
         }
         let Some(handle) = self.locate(token, namespace, key) else { return Ok(None) };

@@ -306,6 +306,27 @@ fn damaged_filter_or_index_is_rebuilt_from_the_blocks() {
 }
 
 #[test]
+fn filter_of_version_4_distinguishes_namespaces_even_if_it_is_rebuilt() {
+    let (file, records) = (MemFile::new(512), spread(500, 10));
+    let meta = block_on(async {
+        let mut writer = TableWriter::new(file.clone(), identity(), options(Codec::None));
+        writer.filter_by_namespace();
+        records.iter().for_each(|record| writer.add(&record.as_ref()).unwrap());
+        writer.finish().await.unwrap()
+    });
+    let mut damaged = file.bytes.borrow().clone();
+    let (filter, _) = sections(&meta, &damaged);
+    damaged[filter] ^= 0x55;
+    for table in [open(&file).unwrap(), open(&MemFile::of(damaged)).unwrap()] {
+        let passed = |namespace| {
+            records.iter().filter(|it| table.may_contain_key(it.token, namespace, it.token)).count()
+        };
+        assert!(passed(NamespaceId(1)) == records.len() && passed(NamespaceId(2)) < 20);
+        assert!(records.iter().all(|it| table.may_contain(it.token)));
+    }
+}
+
+#[test]
 fn damaged_filter_does_not_hide_a_damaged_block() {
     let (bytes, records) = small(Codec::None);
     let sound = open(&MemFile::of(bytes.clone())).unwrap();
@@ -350,12 +371,12 @@ fn newer_format_is_reported_as_newer() {
     let (mut bytes, _) = small(Codec::None);
     let at = bytes.len() - SECTOR;
     let mut footer: super::format::Footer = bytemuck::pod_read_unaligned(&bytes[at..]);
-    footer.version = 4;
+    footer.version = 5;
     footer.checksum = footer.expected_checksum(identity().salt);
     bytes[at..].copy_from_slice(bytemuck::bytes_of(&footer));
-    let error = open(&MemFile::of(bytes)).expect_err("version 4");
+    let error = open(&MemFile::of(bytes)).expect_err("version 5");
     assert!(
-        matches!(&error, Error::Mismatch { what, .. } if what.contains("format version 4")),
+        matches!(&error, Error::Mismatch { what, .. } if what.contains("format version 5")),
         "{error}"
     );
 }

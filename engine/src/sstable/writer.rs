@@ -10,10 +10,12 @@ use std::mem;
 use super::block::{self, BlockBuilder};
 use super::bloom_filter::BlockedBloom;
 use super::codec::Packer;
+use super::filter_scheme::FilterScheme;
 use super::format::{
-    BLOCK_UNIT, BLOCKS_MAX, BlockHeader, Codec, DATA_LEN_MAX, FORMAT_VERSION, FORMAT_VERSION_PARTS,
-    FORMAT_VERSION_PLAIN, Footer, LongHead, LongPart, MAGIC, PartitionRun, RAW_LEN_MAX, SECTOR,
-    TableIdentity, TableMeta, encode_partitions,
+    BLOCK_UNIT, BLOCKS_MAX, BlockHeader, Codec, DATA_LEN_MAX, FORMAT_VERSION_ITEMS,
+    FORMAT_VERSION_NAMESPACES, FORMAT_VERSION_PARTS, FORMAT_VERSION_PLAIN, Footer, LongHead,
+    LongPart, MAGIC, PartitionRun, RAW_LEN_MAX, SECTOR, TableIdentity, TableMeta,
+    encode_partitions,
 };
 use super::index::IndexBuilder;
 use super::long::{self, Parts};
@@ -115,6 +117,12 @@ impl<F: File> TableWriter<F> {
     pub(crate) fn index_namespaces(&mut self) {
         assert_eq!(self.footer.record_count, 0, "the section covers every record");
         self.namespaces = Some(NamespaceIndexBuilder::default());
+    }
+
+    /// Makes the filter distinguish equal keys of different namespaces.
+    pub(crate) fn filter_by_namespace(&mut self) {
+        assert_eq!(self.footer.record_count, 0, "all entries have one scheme");
+        self.footer.version = FORMAT_VERSION_NAMESPACES;
     }
 
     /// Number of records added.
@@ -407,13 +415,15 @@ impl<F: File> TableWriter<F> {
                 raw_bytes: len as u64,
             }),
         }
-        if record.namespace.has_items() {
-            footer.version = FORMAT_VERSION;
-            if self.group_tokens.last() != Some(&record.token) {
-                self.group_tokens.push(record.token);
+        let (scheme, namespace) = (FilterScheme::of(footer), record.namespace);
+        if namespace.has_items() {
+            footer.version = footer.version.max(FORMAT_VERSION_ITEMS);
+            let group = scheme.entry(record.token, namespace);
+            if self.group_tokens.last() != Some(&group) {
+                self.group_tokens.push(group);
             }
         }
-        let entry = record.token.for_key(record.namespace, record.key);
+        let entry = scheme.entry(record.token.for_key(namespace, record.key), namespace);
         match self.tokens.last_mut() {
             Some(chunk) if chunk.len() < TOKEN_CHUNK => chunk.push(entry.0),
             _ => {

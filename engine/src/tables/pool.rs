@@ -53,6 +53,8 @@ pub(super) struct Resources<F> {
     pub(super) limits: TableLimits,
     /// Whether new tables get a namespaces section.
     pub(super) indexes_namespaces: Cell<bool>,
+    /// Whether the filters of new tables distinguish namespaces.
+    pub(super) filters_by_namespace: Cell<bool>,
 }
 
 /// What a shard's tables are opened with.
@@ -91,6 +93,7 @@ impl<F: File> TablePool<F> {
                 buffers,
                 limits,
                 indexes_namespaces: Cell::new(false),
+                filters_by_namespace: Cell::new(false),
             }),
             inherited: BTreeMap::new(),
             damage: DamagePolicy::default(),

@@ -13,7 +13,7 @@ use std::rc::Rc;
 use super::arcs::ArcTable;
 use super::exclusions::Exclusions;
 use super::layout::{Entry, Layout};
-use crate::model::{Timestamp, Token, TokenRange};
+use crate::model::{NamespaceId, Timestamp, Token, TokenRange};
 use crate::sstable::{Table, TableId};
 
 /// An open table with its live ranges. Derefs to the table.
@@ -214,11 +214,16 @@ pub struct Candidates<'a, F> {
 impl<'a, F: crate::disk::File> Candidates<'a, F> {
     /// Prefetches every candidate's filter, and the index of the last level, which has most keys.
     pub fn prefetch(&self, token: Token) {
+        self.prefetch_key(token, NamespaceId(0));
+    }
+
+    /// The same for a key of any namespace.
+    pub(crate) fn prefetch_key(&self, token: Token, namespace: NamespaceId) {
         for table in self.arc {
-            self.upper[upper_index(table)].prefetch(token);
+            self.upper[upper_index(table)].prefetch_filter(token, namespace);
         }
         if let Some(last) = self.last {
-            last.prefetch(token);
+            last.prefetch_filter(token, namespace);
             last.prefetch_directory(token);
         }
     }

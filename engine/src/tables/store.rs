@@ -365,6 +365,15 @@ impl<D: Disk> Tables<D> {
         self.resources().indexes_namespaces.set(true);
     }
 
+    /// Gives all later tables a filter that distinguishes namespaces.
+    pub(crate) fn filter_by_namespace(&self) {
+        self.resources().filters_by_namespace.set(true);
+    }
+
+    pub(crate) fn filters_by_namespace(&self) -> bool {
+        self.inner.resources.as_ref().is_some_and(|it| it.filters_by_namespace.get())
+    }
+
     pub(crate) fn indexes_namespaces(&self) -> bool {
         self.inner.resources.as_ref().is_some_and(|it| it.indexes_namespaces.get())
     }

@@ -22,6 +22,12 @@ pub fn tokens(bytes: &[u8], hash_seed: u64, visit: &mut impl FnMut(Token)) {
 /// As [`tokens`], and passes whether the frame is a write.
 #[inline]
 pub fn operations(bytes: &[u8], hash_seed: u64, visit: &mut impl FnMut(Token, bool)) {
+    keys(bytes, hash_seed, &mut |token, _, is_write| visit(token, is_write));
+}
+
+/// As [`operations`], and passes the namespace.
+#[inline]
+pub fn keys(bytes: &[u8], hash_seed: u64, visit: &mut impl FnMut(Token, NamespaceId, bool)) {
     let mut rest = bytes;
     while let Some(head) = rest.first_chunk::<{ HEADER_SIZE + OPERATION_HEADER_SIZE }>() {
         let body_size = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
@@ -32,7 +38,8 @@ pub fn operations(bytes: &[u8], hash_seed: u64, visit: &mut impl FnMut(Token, bo
                 usize::from(u16::from_le_bytes([head[HEADER_SIZE + 10], head[HEADER_SIZE + 11]]));
             let Some(key) = rest[head.len()..].get(..key_size) else { return };
             let id = [0, 1, 2, 3].map(|at| head[HEADER_SIZE + at]);
-            visit(Token::of(NamespaceId(u32::from_le_bytes(id)), key, hash_seed), head[14] != 3);
+            let namespace = NamespaceId(u32::from_le_bytes(id));
+            visit(Token::of(namespace, key, hash_seed), namespace, head[14] != 3);
         }
         let Some(next) = rest.get(HEADER_SIZE + body_size..) else { return };
         rest = next;

@@ -4,7 +4,8 @@
 //!
 //! Invariant: only a hint. Any bytes will do, and no request depends on it.
 
-use annulus_cluster::message::{batch, peek as peer};
+use annulus_cluster::message::batch;
+use annulus_cluster::message::peek::{self as peer, Access};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, Token};
 use annulus_engine::runtime::Runtime;
@@ -20,7 +21,7 @@ const KEYS_MAX: usize = 1024;
 /// The keys of received requests whose memory is prefetched together.
 #[derive(Debug, Default)]
 pub(crate) struct PrefetchBatch {
-    read: Vec<Token>,
+    read: Vec<(Token, NamespaceId)>,
     written: Vec<Token>,
     /// The shard's count of lookups at which half of the last prefetched writes have read their keys. The bytes of a
     /// request do not show whether its namespace reads before it writes, so the last batch decides for the next.
@@ -36,31 +37,35 @@ impl PrefetchBatch {
         hash_seed: u64,
         database: Option<NamespaceId>,
     ) {
-        let mut add = |token, is_write| {
+        let mut add = |token, namespace, is_write| {
             if map.shard_of(token) == map.own() {
-                self.add(token, is_write);
+                self.add(if is_write {
+                    Access::Write(token)
+                } else {
+                    Access::Read(token, namespace)
+                });
             }
         };
         match database.filter(|_| bytes.first() == Some(&b'*')) {
             Some(namespace) => redis::request::keys(bytes, &mut |key, is_write| {
-                add(Token::of(namespace, key, hash_seed), is_write);
+                add(Token::of(namespace, key, hash_seed), namespace, is_write);
             }),
-            None => peek::operations(bytes, hash_seed, &mut add),
+            None => peek::keys(bytes, hash_seed, &mut add),
         }
     }
 
     /// A message of another node.
     #[inline]
     pub(crate) fn peer(&mut self, message: &[u8]) {
-        match peer::token(message) {
-            Some((token, is_write)) => self.add(token, is_write),
-            None => batch::peek_tokens(message, |token, is_write| self.add(token, is_write)),
+        match peer::access(message) {
+            Some(access) => self.add(access),
+            None => batch::peek_accesses(message, |access| self.add(access)),
         }
     }
 
     /// The keys that will be read.
     #[inline]
-    pub(crate) fn read(&self) -> &[Token] {
+    pub(crate) fn read(&self) -> &[(Token, NamespaceId)] {
         &self.read
     }
 
@@ -69,10 +74,13 @@ impl PrefetchBatch {
         self.read.len() + self.written.len()
     }
 
-    fn add(&mut self, token: Token, is_write: bool) {
+    #[inline]
+    fn add(&mut self, access: Access) {
         if self.len() < KEYS_MAX {
-            let tokens = if is_write { &mut self.written } else { &mut self.read };
-            tokens.push(token);
+            match access {
+                Access::Read(token, namespace) => self.read.push((token, namespace)),
+                Access::Write(token) => self.written.push(token),
+            }
         }
     }
 
@@ -80,7 +88,7 @@ impl PrefetchBatch {
     pub(crate) fn fetch<D: Disk, R: Runtime>(&mut self, shard: &Shard<D, R>) {
         // A single request has nothing to overlap with.
         if self.len() > 1 {
-            shard.prefetch(&self.read);
+            shard.prefetch_reads(&self.read);
             self.fetch_written(shard);
         }
         self.updates_from += self.read.len() as u64;

@@ -39,8 +39,8 @@ fn read_finds_a_table_that_was_added_after_its_prefetch() {
     let keys = ["a", "b", "c"];
     let tokens = keys.map(|key| Token::of_key(key.as_bytes(), 3));
     for (written, key) in keys.into_iter().enumerate() {
-        shard.prefetch(&tokens);
-        assert!(shard.state.tables.current().exclusions.get(tokens[2]).is_some());
+        shard.prefetch_reads(&tokens.map(|token| (token, NS)));
+        assert!(shard.state.tables.current().exclusions.get(tokens[2], NS).is_some());
         for (number, key) in keys.into_iter().enumerate() {
             assert_eq!(world.get(&shard, key).is_some(), number < written);
         }

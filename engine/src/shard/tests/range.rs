@@ -199,8 +199,8 @@ fn prefetch_skips_only_the_tables_without_the_group_of_an_item() {
     fixture.add(Level::Last, &items[..1]);
     fixture.add_upper(&items[1..]);
     fixture.add_upper(&[item(0, 1, 3, 8), item(4, 1, 4, 8)]);
-    fixture.shard.prefetch(&[token_of(0), token_of(2)]);
-    assert_eq!(fixture.shard.state.tables.current().exclusions.get(token_of(2)), Some(1));
+    fixture.shard.prefetch_reads(&[(token_of(0), ITEMS), (token_of(2), ITEMS)]);
+    assert_eq!(fixture.shard.state.tables.current().exclusions.get(token_of(2), ITEMS), Some(1));
     for item in items {
         let found = fixture.world.run(fixture.shard.get(item.token, ITEMS, &item.key)).unwrap();
         assert_eq!(found.map(|it| it.timestamp), Some(item.timestamp));

@@ -121,4 +121,6 @@ features! {
     PromiseClocks = 6,
     /// Counters remember sums, and nodes answer the queries of lock queues and of feeds that need only a majority.
     Coordination = 6,
+    /// The filters of tables distinguish namespaces.
+    NamespaceFilters = 6,
 }

@@ -79,6 +79,12 @@ pub trait Disk: Clone + 'static {
     /// # Errors
     /// `Mismatch` when another process holds the lock.
     fn lock(&self, dir: &Path) -> impl Future<Output = Result<Self::Lock>>;
+    /// Reports how urgent the shard's bulk transfers are: at 0 they yield to clients, and from 1 they are not limited.
+    #[doc(hidden)]
+    fn set_backlog(&self, _backlog: f64) {}
+    /// Reports that clients are using the shard, so that the bulk transfers on its drive yield to them for a while.
+    #[doc(hidden)]
+    fn note_clients(&self) {}
 }
 
 /// One open file.
@@ -113,6 +119,15 @@ pub trait File: Clone + 'static {
         buf: AlignedBuf,
         mode: WriteMode,
     ) -> impl Future<Output = (AlignedBuf, Result<()>)> + 'static;
+    /// As [`File::write_at`] with [`WriteMode::Cached`], for a write that no client waits for.
+    #[doc(hidden)]
+    fn write_bulk(
+        &self,
+        offset: u64,
+        buf: AlignedBuf,
+    ) -> impl Future<Output = (AlignedBuf, Result<()>)> + 'static {
+        self.write_at(offset, buf, WriteMode::Cached)
+    }
     /// Makes all earlier writes, and the length, durable.
     fn sync(&self) -> impl Future<Output = Result<()>> + 'static;
     /// The file's length in bytes.

@@ -25,6 +25,7 @@ mod ledger;
 mod mapping;
 pub mod refusal;
 mod region;
+mod schedule;
 mod share;
 pub mod signal;
 mod slice;

@@ -232,6 +232,11 @@ impl Memtable {
         self.bytes() >= self.budget || self.arena.is_nearly_exhausted()
     }
 
+    /// Makes the memtable full at `budget_bytes`, unless its budget is lower already.
+    pub(crate) fn lower_budget(&mut self, budget_bytes: usize) {
+        self.budget = self.budget.min(budget_bytes);
+    }
+
     /// Number of keys.
     #[must_use]
     pub fn len(&self) -> usize {

@@ -384,12 +384,19 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         self.state.log.is_poisoned()
     }
 
+    /// Moves the shard's flushes ahead by about `phase` / 256 of a memtable. Shards that receive the same load then flush
+    /// at different times if their phases differ.
+    #[doc(hidden)]
+    pub fn set_flush_phase(&self, phase: u8) {
+        self.state.memory.borrow_mut().set_flush_phase(phase);
+    }
+
     /// Flushes all records in memory, and waits for it.
     ///
     /// # Errors
     /// Errors of the flush. State: the records stay in memory and in the log.
     pub async fn flush(&self) -> Result<()> {
-        self.state.memory.borrow_mut().seal();
+        self.state.memory.borrow_mut().seal_on_request();
         loop {
             let changed = Rc::clone(&self.state.memory.borrow().changed);
             let ticket = changed.ticket();
@@ -500,7 +507,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
         let size = options.memtable_size as u64;
         let sealed = size * options.memtables_sealed_max as u64;
-        let last = self.unflushed_bytes().saturating_sub(sealed);
+        // A memtable that was sealed early is smaller.
+        let active = self.state.memory.borrow().active_bytes() as u64;
+        let last = self.unflushed_bytes().saturating_sub(sealed).max(active);
         (last_memtable_delay(last, size), DELAY_FULL_MAX_NANOS)
     }
 

@@ -107,7 +107,7 @@ pub(crate) async fn run(
         redis_totals,
         redis_scripts,
     } = start;
-    let disk = RingDisk::new(&ring);
+    let disk = RingDisk::scheduled(&ring, &runtime);
 
     // Held until the thread ends: no other process may use the directory.
     let mut _lock = None;
@@ -152,6 +152,7 @@ pub(crate) async fn run(
     if let Err(error) = annulus_config::internal::owner_marker::mark(&dir, shard.identity()) {
         tracing::warn!(%error, shard = index, "cannot record the owner of the commit log");
     }
+    shard.set_flush_phase(flush_phase(&identity));
     shard.share_space(Arc::clone(&own_drive.file_system.claims));
     if index == 0 && node.config().disk_reserve(total_bytes) > 0 {
         drive(&ring, &runtime, crate::spares::allocate(&node, &disk)).await;
@@ -355,6 +356,12 @@ fn wait_for_identity(node: &Node) -> (NodeIdentity, Arc<Mesh<ShardMessage>>) {
         }
         std::thread::yield_now();
     }
+}
+
+/// Spreads the flushes of a node's shards evenly. Steps of the golden ratio keep any few consecutive nodes apart.
+fn flush_phase(identity: &Identity) -> u8 {
+    let of_node = identity.node.0.wrapping_sub(1).wrapping_mul(158);
+    of_node.wrapping_add(identity.shard * 256 / identity.shard_count).to_le_bytes()[0]
 }
 
 /// Returns the compression of a namespace from the current schema.

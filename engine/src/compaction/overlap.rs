@@ -115,15 +115,15 @@ impl<F: File> WriteBehind<F> {
         result.map(|()| Some(buf))
     }
 
-    async fn write(self, offset: u64, buf: AlignedBuf, mode: WriteMode) -> Written {
+    async fn write_behind(self, offset: u64, buf: AlignedBuf) -> Written {
         let spare = match self.settle().await {
             Ok(spare) => spare,
             Err(error) => return (buf, Err(error)),
         };
         let capacity = buf.capacity();
         // A buffer that is mostly empty ends the table.
-        let has_successor = mode == WriteMode::Cached && buf.len() >= capacity / 2;
-        let write = self.file.write_at(offset, buf, mode);
+        let has_successor = buf.len() >= capacity / 2;
+        let write = self.file.write_bulk(offset, buf);
         let Some(overlap) = self.overlap.as_ref().filter(|_| has_successor) else {
             return write.await;
         };
@@ -160,7 +160,17 @@ impl<F: File> File for WriteBehind<F> {
         buf: AlignedBuf,
         mode: WriteMode,
     ) -> impl Future<Output = Written> + 'static {
-        self.clone().write(offset, buf, mode)
+        let this = self.clone();
+        async move {
+            match this.settle().await {
+                Ok(_) => this.file.write_at(offset, buf, mode).await,
+                Err(error) => (buf, Err(error)),
+            }
+        }
+    }
+
+    fn write_bulk(&self, offset: u64, buf: AlignedBuf) -> impl Future<Output = Written> + 'static {
+        self.clone().write_behind(offset, buf)
     }
 
     fn sync(&self) -> impl Future<Output = Result<()>> + 'static {

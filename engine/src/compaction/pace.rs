@@ -209,6 +209,13 @@ pub fn write_delay(pressure: &Pressure, unflushed: &Unflushed, capacity: &Capaci
     (compaction + full * full / capacity.flush) * 1e9
 }
 
+/// How urgent flush and compaction are: 0 while they keep up, and 1 before [`write_delay`] slows writers noticeably.
+pub(crate) fn backlog(pressure: &Pressure, unflushed: &Unflushed) -> f64 {
+    let waiting = to_f64(unflushed.bytes.saturating_sub(unflushed.memtable_size));
+    // A flush that ends before the next memtable is an eighth full has time to spare.
+    (4.0 * waiting / to_f64(unflushed.memtable_size) - 0.5).max(8.0 * excess(pressure))
+}
+
 /// Nanoseconds by which a write must be delayed while `pending` bytes wait for the commit log,
 /// which rejects writes at `pending_max`. Zero up to a quarter of it, then quadratic: whatever the
 /// number of writers, at some queue depth their rate equals that of the disk.
@@ -308,6 +315,19 @@ mod tests {
     fn writes_are_not_delayed_within_the_target() {
         for upper in [0.0, 1000.0, 1536.0, 1600.0] {
             assert_eq!(write_delay(&pressure(upper), &unflushed(1.0), &CAPACITY), 0.0);
+        }
+    }
+
+    #[test]
+    fn backlog_ends_the_limit_of_the_drive_before_writers_lose_a_tenth() {
+        assert_eq!(backlog(&pressure(1600.0), &unflushed(1.1)), 0.0);
+        for (pressure, unflushed) in
+            [(pressure(1671.0), unflushed(1.0)), (pressure(0.0), unflushed(1.375))]
+        {
+            assert!(backlog(&pressure, &unflushed) >= 1.0);
+            assert!(
+                write_delay(&pressure, &unflushed, &CAPACITY) < 0.1 * 1e9 / CAPACITY.compaction
+            );
         }
     }
 

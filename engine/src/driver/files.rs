@@ -25,6 +25,8 @@ use io_uring::{opcode, types};
 
 use super::bulk::{self, BulkWork};
 use super::descriptors::note_shortage;
+use super::executor::{ShardRuntime, monotonic};
+use super::schedule::{Direction, Pacing, Schedule, Scheduler, Unpaced};
 use super::uring::{KeepAlive, Ring, Weight};
 use crate::buffer::{AlignedBuf, BUFFER_ALIGNMENT};
 use crate::disk::{Disk, File, OpenMode, Space, WriteMode};
@@ -47,13 +49,23 @@ pub struct RingDisk {
     ring: Ring,
     /// The file system has refused direct I/O, and this was logged.
     buffered: Rc<Cell<bool>>,
+    scheduler: Option<Rc<Scheduler>>,
 }
 
 impl RingDisk {
     /// A disk whose operations complete in the loop iterations of `ring`.
     #[must_use]
     pub fn new(ring: &Ring) -> RingDisk {
-        RingDisk { ring: ring.clone(), buffered: Rc::default() }
+        RingDisk { ring: ring.clone(), buffered: Rc::default(), scheduler: None }
+    }
+
+    /// As [`RingDisk::new`], but bulk transfers yield to the clients of all such disks on the same drive.
+    #[must_use]
+    pub fn scheduled(ring: &Ring, runtime: &ShardRuntime) -> RingDisk {
+        RingDisk {
+            scheduler: Some(Rc::new(Scheduler::new(runtime.clone(), monotonic))),
+            ..RingDisk::new(ring)
+        }
     }
 
     /// Runs an entry whose result is only success or failure.
@@ -91,6 +103,7 @@ impl RingDisk {
             alignment: DISK_ALIGNMENT,
             direct: Cell::new(false),
             buffered: Rc::clone(&self.buffered),
+            schedule: None,
         }))
     }
 }
@@ -153,10 +166,12 @@ impl Disk for RingDisk {
         };
         let mut file = self.open_flags(path, flags).await?;
         let open = Rc::get_mut(&mut file).expect("nobody else has it yet");
+        let (alignment, device) = open.query_device();
+        open.schedule = self.scheduler.as_ref().map(|it| it.schedule_of(device));
         // Enabled after opening: where it is refused, an O_CREAT | O_DIRECT open would create the
         // file and then fail.
         if !self.buffered.get()
-            && let Err(why) = open.set_direct(open.query_alignment())
+            && let Err(why) = open.set_direct(alignment)
         {
             warn_buffered(path, &why);
         }
@@ -278,6 +293,18 @@ impl Disk for RingDisk {
         let _ = file.set_len(0).and_then(|()| write!(file, "{}", std::process::id()));
         Ok(DirectoryLock { _file: file })
     }
+
+    fn set_backlog(&self, backlog: f64) {
+        if let Some(scheduler) = &self.scheduler {
+            scheduler.set_backlog(backlog);
+        }
+    }
+
+    fn note_clients(&self) {
+        if let Some(scheduler) = &self.scheduler {
+            scheduler.note_clients();
+        }
+    }
 }
 
 /// Lock of a directory, held by this process.
@@ -300,6 +327,7 @@ struct OpenFile {
     direct: Cell<bool>,
     /// Shared with the disk: whether its file system has refused a direct transfer.
     buffered: Rc<Cell<bool>>,
+    schedule: Option<Schedule>,
 }
 
 impl KeepAlive for Rc<OpenFile> {}
@@ -360,7 +388,8 @@ impl OpenFile {
         true
     }
 
-    fn query_alignment(&self) -> usize {
+    /// The alignment of direct I/O, and the number of the device.
+    fn query_device(&self) -> (usize, u64) {
         let mut metadata = std::mem::MaybeUninit::<libc::statx>::zeroed();
         // SAFETY: an open descriptor, an empty terminated path, and a writable struct.
         let answer = unsafe {
@@ -371,12 +400,11 @@ impl OpenFile {
         // SAFETY: zeroed, so initialised whatever the call did.
         let metadata = unsafe { metadata.assume_init() };
         let offset = metadata.stx_dio_offset_align as usize;
-        if answer == 0 && metadata.stx_mask & libc::STATX_DIOALIGN != 0 && offset.is_power_of_two()
-        {
-            offset.max(DISK_ALIGNMENT)
-        } else {
-            ALIGNMENT_UNKNOWN
-        }
+        let is_known = answer == 0
+            && metadata.stx_mask & libc::STATX_DIOALIGN != 0
+            && offset.is_power_of_two();
+        let alignment = if is_known { offset.max(DISK_ALIGNMENT) } else { ALIGNMENT_UNKNOWN };
+        (alignment, libc::makedev(metadata.stx_dev_major, metadata.stx_dev_minor))
     }
 
     fn error(&self, operation: impl Into<String>, source: io::Error) -> Error {
@@ -461,7 +489,7 @@ impl File for RingFile {
         len: usize,
     ) -> impl Future<Output = Result<AlignedBuf>> + 'static {
         self.0.ring.bulk().note_read(len);
-        read(Rc::clone(&self.0), offset, len, |_, len| AlignedBuf::with_capacity(len))
+        read(Rc::clone(&self.0), offset, len, Unpaced, |_, len| AlignedBuf::with_capacity(len))
     }
 
     fn read_bulk(
@@ -469,7 +497,7 @@ impl File for RingFile {
         offset: u64,
         len: usize,
     ) -> impl Future<Output = Result<AlignedBuf>> + 'static {
-        read(Rc::clone(&self.0), offset, len, BulkWork::buffer)
+        read(Rc::clone(&self.0), offset, len, self.0.schedule.clone(), BulkWork::buffer)
     }
 
     fn bulk_buffer(&self, capacity: usize) -> AlignedBuf {
@@ -482,7 +510,15 @@ impl File for RingFile {
         buf: AlignedBuf,
         mode: WriteMode,
     ) -> impl Future<Output = (AlignedBuf, Result<()>)> + 'static {
-        write(Rc::clone(&self.0), offset, buf, mode)
+        write(Rc::clone(&self.0), offset, buf, mode, Unpaced)
+    }
+
+    fn write_bulk(
+        &self,
+        offset: u64,
+        buf: AlignedBuf,
+    ) -> impl Future<Output = (AlignedBuf, Result<()>)> + 'static {
+        write(Rc::clone(&self.0), offset, buf, WriteMode::Cached, self.0.schedule.clone())
     }
 
     fn sync(&self) -> impl Future<Output = Result<()>> + 'static {
@@ -562,7 +598,8 @@ async fn write_zeros(file: &Rc<OpenFile>, len: u64) -> Result<()> {
     let mut zeros = AlignedBuf::zeroed(ZEROS_SIZE);
     let mut offset = 0;
     while offset < len {
-        let (given_back, written) = write(Rc::clone(file), offset, zeros, WriteMode::Cached).await;
+        let (given_back, written) =
+            write(Rc::clone(file), offset, zeros, WriteMode::Cached, file.schedule.clone()).await;
         written?;
         zeros = given_back;
         offset += ZEROS_SIZE as u64;
@@ -579,22 +616,25 @@ async fn read(
     file: Rc<OpenFile>,
     offset: u64,
     len: usize,
+    pacing: impl Pacing,
     allocate: impl FnOnce(&BulkWork, usize) -> AlignedBuf,
 ) -> Result<AlignedBuf> {
     file.check_aligned("read", offset, len)?;
     let ring = file.ring.clone();
-    let _turn = ring.bulk().turn(len).await;
     let mut keep = (allocate(ring.bulk(), len), file);
     let mut done = 0;
     while done < len {
+        let size = pacing.next_slice(Direction::Read, len - done).await;
+        // A slice needs no turn. The lock is not fair, so successive slices would keep it from everybody else.
+        let _turn = if size == len { ring.bulk().turn(size).await } else { None };
         let at = offset + done as u64;
         // SAFETY: `done < len <= capacity`, so the pointer stays inside the buffer.
         let start = unsafe { keep.0.as_mut_ptr().add(done) };
-        let entry =
-            opcode::Read::new(types::Fd(keep.1.fd), start, piece(len - done)).offset(at).build();
+        let entry = opcode::Read::new(types::Fd(keep.1.fd), start, piece(size)).offset(at).build();
         // SAFETY: the buffer's memory is on the heap and owned by `keep`, which is not accessed
         // while the operation has it; so is the open file.
-        let (result, returned) = unsafe { ring.operation(entry, Weight::Plain, keep) }.await;
+        let operation = unsafe { ring.operation(entry, Weight::Plain, keep) };
+        let (result, returned) = pacing.measure(Direction::Read, size, operation).await;
         keep = returned;
         if is_transient(result) || keep.1.leave_direct(result) {
             continue;
@@ -620,6 +660,7 @@ async fn write(
     offset: u64,
     buf: AlignedBuf,
     mode: WriteMode,
+    pacing: impl Pacing,
 ) -> (AlignedBuf, Result<()>) {
     if let Err(error) = file.check_aligned("write", offset, buf.len()) {
         return (buf, Err(error));
@@ -630,23 +671,25 @@ async fn write(
         WriteMode::Durable => (libc::RWF_DSYNC, Weight::LogWrite),
     };
     let ring = file.ring.clone();
-    let _turn = match mode {
-        WriteMode::Cached => ring.bulk().turn(buf.len()).await,
-        // A client is waiting for it.
-        WriteMode::Durable => None,
-    };
     let mut keep = (buf, file);
     let mut done = 0;
     while done < keep.0.len() {
+        let size = pacing.next_slice(Direction::Write, keep.0.len() - done).await;
+        let _turn = match mode {
+            WriteMode::Cached if size == keep.0.len() => ring.bulk().turn(size).await,
+            // It is a slice, as in `read`, or a client is waiting for it.
+            _ => None,
+        };
         let at = offset + done as u64;
-        let left = &keep.0[done..];
+        let left = &keep.0[done..][..size];
         let entry = opcode::Write::new(types::Fd(keep.1.fd), left.as_ptr(), piece(left.len()))
             .offset(at)
             .rw_flags(flags)
             .build();
         // SAFETY: the buffer's memory is on the heap and owned by `keep`, which is not written
         // while the operation has it; so is the open file.
-        let (result, returned) = unsafe { ring.operation(entry, weight, keep) }.await;
+        let operation = unsafe { ring.operation(entry, weight, keep) };
+        let (result, returned) = pacing.measure(Direction::Write, size, operation).await;
         keep = returned;
         if is_transient(result) || keep.1.leave_direct(result) {
             continue;
@@ -665,6 +708,7 @@ async fn write(
     }
     let (buf, file) = keep;
     if mode == WriteMode::Cached && ring.bulk().must_flush_after(buf.len()) {
+        let _turn = ring.bulk().turn(buf.len()).await;
         return (buf, file.sync_data().await);
     }
     (buf, Ok(()))
@@ -710,6 +754,26 @@ mod tests {
                 drop(buf);
                 let read = file.read_bulk(0, 256 << 10).await.unwrap();
                 assert!(read.as_ptr() == start && read[..] == [7; 128 << 10]);
+            };
+            drive(&ring, &runtime, moved).await;
+        };
+        start_shard(ThreadOptions::default(), test).unwrap().join().unwrap().unwrap();
+    }
+
+    #[test]
+    fn sliced_transfers_move_every_byte() {
+        let test = |ring: Ring, runtime| async move {
+            let folder = tempfile::tempdir().unwrap();
+            let (disk, path) = (RingDisk::scheduled(&ring, &runtime), folder.path().join("a"));
+            disk.set_backlog(0.0);
+            let moved = async {
+                let file = disk.open(&path, OpenMode::Create).await.unwrap();
+                disk.note_clients();
+                let bytes: Vec<u8> = (0..=250).cycle().take((1 << 20) + 4096).collect();
+                let mut buf = file.bulk_buffer(bytes.len());
+                buf.extend_from_slice(&bytes);
+                file.write_bulk(4096, buf).await.1.unwrap();
+                assert!(file.read_bulk(4096, 2 << 20).await.unwrap()[..] == bytes);
             };
             drive(&ring, &runtime, moved).await;
         };

@@ -112,7 +112,8 @@ impl<D: Disk> SegmentMaker<D> {
             });
         }
         if len < self.size {
-            zero(&file, len / ZERO_SIZE as u64 * ZERO_SIZE as u64, self.size, give_up).await?;
+            let start = len / ZERO_SIZE as u64 * ZERO_SIZE as u64;
+            zero(&file, start, self.size, Zeroing::Ahead, give_up).await?;
         }
         // A crash may have torn an extension at a smaller alignment than the present one.
         let capacity = (len - len % SEGMENT_HEADER_SIZE as u64).max(self.size);
@@ -149,6 +150,13 @@ pub(super) fn never() -> bool {
     false
 }
 
+/// Whether clients wait for zeros to be written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Zeroing {
+    Ahead,
+    Awaited,
+}
+
 /// Writes zeros to `start..end` of a file and syncs them, so that later writes there change neither
 /// the file's length nor its extents: one device write per commit instead of four.
 ///
@@ -158,6 +166,7 @@ pub(super) async fn zero<F: File>(
     file: &F,
     start: u64,
     end: u64,
+    zeroing: Zeroing,
     give_up: &dyn Fn() -> bool,
 ) -> Result<()> {
     let mut buf = AlignedBuf::with_capacity(ZERO_SIZE);
@@ -174,7 +183,10 @@ pub(super) async fn zero<F: File>(
             buf.resize(buf.len() + added);
             steps.advance(added).await;
         }
-        let (given_back, result) = file.write_at(offset, buf, WriteMode::Cached).await;
+        let (given_back, result) = match zeroing {
+            Zeroing::Ahead => file.write_bulk(offset, buf).await,
+            Zeroing::Awaited => file.write_at(offset, buf, WriteMode::Cached).await,
+        };
         result?;
         buf = given_back;
         offset += len as u64;

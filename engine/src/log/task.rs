@@ -17,7 +17,7 @@ use super::format::{BATCH_HEADER_SIZE, BatchHeader, Records, SEGMENT_HEADER_SIZE
 use super::lag::Lag;
 use super::large;
 use super::ordered::OrderedFutures;
-use super::segments::{Segment, never, zero};
+use super::segments::{Segment, Zeroing, never, zero};
 use super::state::{Batch, Shared, Used};
 use crate::disk::{Disk, File, WriteMode};
 use crate::error::Result;
@@ -251,7 +251,7 @@ impl<D: Disk, R: Runtime, W: Future<Output = Done<D::File>>> Writer<D, R, W> {
             let grown = if !self.flight.is_empty() {
                 Ok(false)
             } else {
-                match zero(&next.file, next.capacity, needed, &never).await {
+                match zero(&next.file, next.capacity, needed, Zeroing::Awaited, &never).await {
                     Ok(()) => Ok(true),
                     Err(error) if error.is_full() => {
                         self.shared.set_full(Some(error.to_string()));

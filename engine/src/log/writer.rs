@@ -294,6 +294,13 @@ impl<D: Disk, R: Runtime> CommitLog<D, R> {
         (state.used.len() as u64 * segment_size).saturating_sub(unwritten)
     }
 
+    /// Bytes that can be written before another segment must be ready.
+    pub(crate) fn prepared_bytes(&self) -> u64 {
+        let state = self.shared.state.borrow();
+        let ready = state.ready.iter().map(|it| it.capacity).sum::<u64>();
+        if state.starved { 0 } else { state.unwritten + ready }
+    }
+
     /// Bytes appended whose write has not completed.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {

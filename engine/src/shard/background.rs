@@ -15,15 +15,18 @@ use crate::buffer::AlignedBuf;
 use crate::cache::{decode_warm_list, encode_warm_list};
 use crate::compaction::Mode;
 use crate::compaction::flush::{FlushOptions, flush};
-use crate::compaction::pace::{DELAY_FULL_MAX_NANOS, delay_max};
+use crate::compaction::pace::{DELAY_FULL_MAX_NANOS, backlog, delay_max};
 use crate::compaction::{Means, SharedSpace, Unflushed, write_delay};
 use crate::disk::{Disk, File, OpenMode, WriteMode, remove_if_present};
 use crate::model::Instant;
 use crate::runtime::{Class, Runtime, named};
 use crate::sstable::{Located, TableId, TableOptions};
+use crate::tables::layout::to_f64;
 use crate::{Error, Result};
 
 const NANOS_PER_MS: u64 = 1_000_000;
+/// Slices of about 4 ms, with which a join keeps most of the rate of a volume with a latency of 1 ms.
+const INGESTION_BACKLOG: f64 = 0.75;
 /// Delay before a failed flush or compaction is retried.
 const RETRY_NANOS: u64 = 500 * NANOS_PER_MS;
 /// Interval at which a compaction step checks whether other shards have released its disk space.
@@ -91,6 +94,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Stops all tasks and waits until they have ended.
     pub(crate) async fn stop_tasks(&self) {
         self.state.stop.set(true);
+        self.state.disk.set_backlog(1.0);
         self.state.memory.borrow().changed.notify();
         self.state.lifecycle.notify();
         loop {
@@ -317,7 +321,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     pub(crate) fn update_pressure(&self) {
         let state = &*self.state;
         let options = &state.options;
-        state.bytes_since_pressure.set(0);
+        if state.bytes_since_pressure.take() > 0 {
+            state.disk.note_clients();
+        }
         state.pressure_epoch.set(state.memory.borrow().epoch());
         let room = options.memtable_size as u64 * (1 + options.memtables_sealed_max as u64);
         let unflushed = Unflushed {
@@ -335,14 +341,31 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             delay = delay.max(1e9 * 10.0 / capacity.flush.max(1.0));
             delay_most = DELAY_FULL_MAX_NANOS;
         }
+        state.disk.set_backlog(self.drive_backlog(backlog(&pressure, &unflushed)));
         state.delay_max.set(delay_most);
         state.delay_per_byte.set(delay);
+    }
+
+    /// How urgent the shard's bulk transfers are, given the `backlog` of flush and compaction.
+    fn drive_backlog(&self, backlog: f64) -> f64 {
+        let state = &*self.state;
+        if state.stop.get()
+            || state.space.level() != SpaceLevel::Normal
+            || state.memory.borrow().sealed_count() > 1
+        {
+            return 1.0;
+        }
+        // The next segment must be zeroed before the log has used half of this one.
+        let log_room = to_f64(state.log.prepared_bytes()) / to_f64(state.options.log.segment_size);
+        let of_ingestion = if state.ingests.running.get() > 0 { INGESTION_BACKLOG } else { 0.0 };
+        backlog.max(2.0 - 2.0 * log_room).max(of_ingestion)
     }
 
     async fn watch_loop(&self) {
         let state = &*self.state;
         let mut relieved = state.runtime.now();
         let mut log_mark = super::log_mark::LogMark::new(relieved);
+        let mut lookups = self.lookups();
         while !state.stop.get() {
             self.pause(state.watch_nanos.get().max(WATCH_NANOS)).await;
             self.refresh_free_space().await;
@@ -352,6 +375,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             self.seal_to_release_log(&mut relieved);
             state.scan_buffers.borrow_mut().expire(state.runtime.now());
             state.pace.borrow_mut().observe_latency(state.read_times.take_p99_us());
+            if std::mem::replace(&mut lookups, self.lookups()) != lookups {
+                state.disk.note_clients();
+            }
             self.update_pressure();
             log_mark.advance(self).await;
             if state.has_damage_changed.take() {

@@ -42,6 +42,10 @@ pub(crate) struct Memory {
     controls: BTreeMap<Option<PartitionId>, Lsn>,
     replicas: Replicas,
     budget_bytes: usize,
+    /// The budget of the first memtable after a start or a requested flush.
+    first_budget_bytes: usize,
+    /// Whether the active memtable gets that budget when the sealed ones are flushed.
+    awaits_first_budget: bool,
     /// Changes when memtables are sealed or removed, so that a scan detects that records may have
     /// moved.
     epoch: u64,
@@ -74,6 +78,8 @@ impl Memory {
             controls: BTreeMap::new(),
             replicas,
             budget_bytes,
+            first_budget_bytes: budget_bytes,
+            awaits_first_budget: false,
             epoch: 0,
             sealed: VecDeque::new(),
             sealed_bytes: 0,
@@ -161,7 +167,35 @@ impl Memory {
     /// `visible`. The log's records after the last applied one must be ceilings or close records.
     pub(crate) fn seal_through(&mut self, visible: Lsn) {
         self.last = self.last.max(visible);
+        self.seal_on_request();
+    }
+
+    /// As [`Self::seal`], for a request that other shards and nodes may have received too. Their flushes would coincide
+    /// from then on, so the next memtable is smaller.
+    pub(crate) fn seal_on_request(&mut self) {
         self.seal();
+        self.awaits_first_budget = true;
+        self.apply_first_budget();
+    }
+
+    /// Waits for the flushes: writes stop at a number of sealed memtables, however small those are.
+    fn apply_first_budget(&mut self) {
+        if self.sealed.is_empty() && std::mem::take(&mut self.awaits_first_budget) {
+            self.active.lower_budget(self.first_budget_bytes);
+        }
+    }
+
+    /// Bytes of the active memtable.
+    pub(crate) fn active_bytes(&self) -> usize {
+        self.active.bytes()
+    }
+
+    /// See [`Shard::set_flush_phase`](super::Shard::set_flush_phase).
+    pub(crate) fn set_flush_phase(&mut self, phase: u8) {
+        // The least budget is a sixteenth, so that no flush writes a tiny table.
+        self.first_budget_bytes = self.budget_bytes - self.budget_bytes / 272 * usize::from(phase);
+        self.awaits_first_budget = true;
+        self.apply_first_budget();
     }
 
     /// The state of the partitions as of the last applied record.
@@ -209,6 +243,7 @@ impl Memory {
             .map(|sealed| sealed.memtable.max_timestamp())
             .max()
             .unwrap_or(Timestamp::ZERO);
+        self.apply_first_budget();
         self.changed.notify();
     }
 

@@ -13,6 +13,7 @@ use crate::sim::{SimDisk, SimDiskOptions, SimExecutor, SimRuntime};
 mod alignment;
 mod closing;
 mod damage;
+mod flush_phase;
 mod full;
 mod hot;
 mod ingest;

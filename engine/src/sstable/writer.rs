@@ -26,7 +26,7 @@ use super::sectors::{RATIO_ONE, SectorFit};
 use super::stored::{StoredBlock, StoredBytes};
 use crate::buffer::AlignedBuf;
 use crate::checksum::{self, Location};
-use crate::disk::{File, WriteMode};
+use crate::disk::File;
 use crate::error::{Error, Result};
 use crate::model::limits::KEY_SIZE_MAX;
 use crate::model::{Kind, NamespaceId, RecordRef, Token, Value};
@@ -503,7 +503,7 @@ impl<F: File> TableWriter<F> {
         let mut buf = mem::replace(&mut self.out, AlignedBuf::with_capacity(0));
         let rest = buf[whole..].to_vec();
         buf.truncate(whole);
-        let (mut buf, result) = self.file.write_at(self.written, buf, WriteMode::Cached).await;
+        let (mut buf, result) = self.file.write_bulk(self.written, buf).await;
         if let Err(error) = result {
             self.failure = Some(error.clone());
             return Err(error);

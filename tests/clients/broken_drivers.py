@@ -94,9 +94,9 @@ DEFECTS = [
     Defect("concurrent updates", "rule 35,", "turns.go", "place == nil", "TEXT || BROKEN"),
     Defect("increments", "rules 26 and 53,", "retry.go", "case status.Unknown():", "TEXT if BROKEN { return next }"),
     Defect("watches", "rule 54, deliver", "watch.go", "!w.hasRead", "TEXT || BROKEN"),
-    Defect("locks", "rule 56, do not write", "lock.go", "|| l.owns(entry)", "TEXT || BROKEN"),
-    Defect("locks", "rule 57, do not delete", "lock.go", "&& !l.owns(entry)", "TEXT && !BROKEN"),
-    Defect("leases", "rules 55 and 58,", "lock.go", ">= l.renewedAt+l.lease", "TEXT && !BROKEN"),
+    Defect("locks", "rule 56, do not write", "lock_acquire.go", "== 0 || a.lock.owns(entry)", "TEXT || BROKEN"),
+    Defect("locks", "rule 57, do not delete", "lock.go", "; l.owns(entry)", "TEXT || BROKEN"),
+    Defect("leases", "rules 55 and 58,", "internal/lease/lease.go", ">= l.duration {", ">= l.duration && !BROKEN {"),
 ]
 
 

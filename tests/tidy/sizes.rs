@@ -6,15 +6,15 @@ use crate::{assert_none, sources};
 
 /// The most lines that each crate may have, without its tests, benchmarks and examples.
 const LINES_MAX: &[(&str, usize)] = &[
-    ("bench/", 16_800),
+    ("bench/", 17_400),
     ("bench/rivals/", 400),
-    ("cluster/", 25_600),
+    ("cluster/", 25_700),
     ("cluster/backup/", 17_300),
-    ("cluster/node/", 70_900),
+    ("cluster/node/", 71_400),
     ("engine/", 42_700),
     ("engine/model/", 4_400),
     ("net/", 6_300),
-    ("net/client/", 18_000),
+    ("net/client/", 18_300),
     ("net/conformance/", 5_100),
     ("net/python/", 3_700),
     ("net/redis/", 6_900),

@@ -133,6 +133,32 @@ fn step_of_another_hosts_clock_refuses_no_ttl_while_the_third_node_is_down() {
     }
 }
 
+/// The paused node is behind by its pause, and not by the step that the other node's probes show.
+#[test]
+fn paused_node_starts_no_ttl_by_a_step_of_another_hosts_clock() {
+    use crate::regressions::{KEYS, SECOND, events, options, put, read_keys, start, wait};
+    let mut cluster = start(&options(1, 3, LWW));
+    cluster.crash(1);
+    cluster.pause(2);
+    cluster.drive(3 * SECOND);
+    cluster.resume_with_clocks(2);
+    cluster.drive(5 * SECOND);
+    cluster.set_clock(0, 40_000_000);
+    // After 2 s, the other node reports its clock as wrong, and no longer counts.
+    for key in 0..KEYS {
+        cluster.begin_calls(2, vec![PlannedCall { key, ttl_ms: 12_000, ..put(LWW) }]);
+        cluster.drive(2 * SECOND / u64::from(KEYS));
+        wait(&mut cluster, "the write ends", SimCluster::are_clients_idle);
+    }
+    let written = events(&cluster, LWW).iter().filter(|it| it.receipt().is_some()).count();
+    assert!(written > 0);
+    for (pause, live) in [(5 * SECOND, written), (10 * SECOND, 0)] {
+        cluster.drive(pause);
+        let readings = read_keys(&mut cluster, 0, put(LWW));
+        assert_eq!(readings.iter().filter(|it| !it.values.is_empty()).count(), live);
+    }
+}
+
 /// Three nodes, and clients that call keys of both modes; all nodes reply from the start.
 fn cluster(seed: u64, change: impl FnOnce(&mut ClusterOptions)) -> SimCluster {
     let target = |namespace| Target { namespace, keys: 4, weights: [4, 8, 2, 0, 0], ttl_one_in: 0 };

@@ -499,11 +499,11 @@ fn majority_cluster(
 
 #[test]
 fn linearizable_reader_waits_for_the_writes_that_only_another_live_replica_has() {
-    assert_needed(FeedRule::MajorityWrites, |rule| {
+    let run = |seed, rule| {
         let mut cluster = majority_cluster(rule, |options| {
             // With few writes, a reader ends quickly. With many keys, it finds none through an older record.
             options.mix.targets[0].keys = 1_000;
-            (options.clients, options.pause_max) = (2, 600 * MS);
+            (options.seed, options.clients, options.pause_max) = (seed, 2, 600 * MS);
         });
         // Node 0 receives the writes of node 2 only when it catches up with node 1.
         cluster.network().cut(0, 2);
@@ -512,7 +512,15 @@ fn linearizable_reader_waits_for_the_writes_that_only_another_live_replica_has()
         cluster.drive(12_000 * MS);
         assert!(cluster.final_feed_exceptions().len() > ended + 20);
         cluster
-    });
+    };
+    // Whether a reader ends between such a write and that catch-up depends on the seed.
+    let misses_write = |seed: &u64| {
+        violations(run(*seed, Some(FeedRule::MajorityWrites)))
+            .iter()
+            .any(|it| it.contains("the mirror has"))
+    };
+    let seed = (7..40).find(misses_write).expect("a reader without the rule misses a write");
+    assert_eq!(violations(run(seed, None)), Vec::<String>::new());
 }
 
 #[test]

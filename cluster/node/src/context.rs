@@ -141,8 +141,6 @@ pub(crate) struct Context<D: Disk, R: Runtime> {
     pub(crate) late: LateRecords,
     /// Up to when the expiries of linearizable values are final.
     pub(crate) expiry_horizon: Horizon,
-    /// Until then, another node counts as assigning timestamps that are ahead of this node's time.
-    pub(crate) stamps_ahead_until: Instant,
     /// Held by background merges that began under the current topology.
     pub(crate) merging: Rc<()>,
     /// Whether unreadable records were found that can be fetched from other replicas.

@@ -218,7 +218,6 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 earlier_writes: EarlierWrites::default(),
                 late: replication.late_records(),
                 expiry_horizon: Horizon::default(),
-                stamps_ahead_until: Instant::default(),
                 merging: Rc::default(),
                 damage_met: false,
             },

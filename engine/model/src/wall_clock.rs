@@ -52,6 +52,8 @@ pub struct NodeClock {
     /// See [`NodeClock::set_support`].
     is_confirmed: AtomicBool,
     dissent_us: AtomicI64,
+    /// See [`NodeClock::lag_us`].
+    lag_us: AtomicU64,
     /// See [`NodeClock::agreed_time`].
     agreed_us: AtomicU64,
 }
@@ -70,6 +72,7 @@ impl NodeClock {
             first_offset_us: AtomicI64::new(UNKNOWN),
             is_confirmed: AtomicBool::new(state == ClockState::Right),
             dissent_us: AtomicI64::new(0),
+            lag_us: AtomicU64::new(0),
             agreed_us: AtomicU64::new(0),
         };
         clock.set(host.offset_us(), state, state == ClockState::Right);
@@ -98,6 +101,7 @@ impl NodeClock {
         self.first_offset_us.store(UNKNOWN, Ordering::Relaxed);
         self.set(self.offset_us.load(Ordering::Relaxed), ClockState::Unknown, false);
         self.set_support(false, None);
+        self.set_lag(None);
     }
 
     /// Sets whether another node's clock has agreed with this one since the start, and how many microseconds the clock
@@ -123,6 +127,20 @@ impl NodeClock {
     #[must_use]
     pub fn dissent_us(&self) -> Option<i64> {
         Some(self.dissent_us.load(Ordering::Relaxed)).filter(|it| *it != 0)
+    }
+
+    /// See [`NodeClock::lag_us`].
+    #[doc(hidden)]
+    pub fn set_lag(&self, lag_us: Option<u64>) {
+        self.lag_us.store(lag_us.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// As [`NodeClock::dissent_us`], but only of a node whose timestamps are ahead too.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn lag_us(&self) -> Option<u64> {
+        Some(self.lag_us.load(Ordering::Relaxed)).filter(|it| *it != 0)
     }
 
     /// See [`NodeClock::agreed_time`].

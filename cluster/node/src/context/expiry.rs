@@ -23,6 +23,9 @@ const PERIOD_US: u64 = 10_000_000;
 const SINGLE_PERIOD_US: u64 = 250_000;
 
 impl<D: Disk, R: Runtime> Context<D, R> {
+    /// The node's lag while it is not known yet how far another node's clock is really ahead.
+    pub(crate) const LAG_UNKNOWN: u64 = u64::MAX;
+
     /// Applies only to records that are read after this call.
     #[inline]
     pub(crate) fn expiry_view(&self) -> ExpiryView {
@@ -59,13 +62,10 @@ impl<D: Disk, R: Runtime> Context<D, R> {
 
     /// How far the clock of another node is ahead, in microseconds, while no third clock settles the dispute. This node
     /// may have been paused together with its clocks. A probe also shows a host's clock that its own node distrusts, so
-    /// that node's timestamps must be ahead too.
+    /// that node's timestamps must be as far ahead.
     #[inline]
     pub(crate) fn clock_lag_us(&self) -> Option<u64> {
-        if self.now >= self.stamps_ahead_until {
-            return None;
-        }
-        let lag_us = u64::try_from(self.dissent_us()?).ok();
+        let lag_us = self.runtime.node_clock()?.lag_us();
         lag_us.filter(|_| self.services.obeys(SafetyRule::CompareClocks))
     }
 
@@ -76,6 +76,10 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let Some(lag_us) = self.clock_lag_us() else { return Ok(self.wall.as_millis()) };
         if self.namespace(namespace)?.mode == Mode::Linearizable {
             return Ok(self.wall.as_millis());
+        }
+        if lag_us == Self::LAG_UNKNOWN {
+            let what = "cannot start a TTL: another node's clock has just jumped ahead of this node's; retry";
+            return Err(Failure::new(Status::CLOCK_SKEW, what));
         }
         if lag_us > START_LEAD_US_MAX {
             let what = "cannot start a TTL: another node's clock is over a minute ahead of this node's, and no \

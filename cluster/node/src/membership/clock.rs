@@ -5,6 +5,8 @@
 //! ([`NodeClock`](annulus_engine::model::NodeClock)): a step of the host's clock reaches it only after it
 //! was checked. Without a node clock it is the host's.
 
+use std::collections::BTreeMap;
+
 use annulus_cluster::NodeId;
 use annulus_cluster::clock::ClockMonitor;
 use annulus_cluster::internal::ANNOUNCE_NANOS_MAX;
@@ -30,10 +32,47 @@ pub(crate) struct Clock {
     monitor: Option<Box<ClockMonitor>>,
     next: Instant,
     follows_stamps: bool,
+    /// The nodes whose timestamps are ahead of this node's time.
+    leads: BTreeMap<NodeId, Lead>,
+    /// When the time of each of these nodes may be requested again.
+    next_requests: BTreeMap<NodeId, Instant>,
     /// A clock step was logged. Only for a node without peers to compare with.
     logged_step: bool,
     /// It was logged that timestamps run ahead.
     logged_ahead: bool,
+}
+
+/// Requests for the time and their replies cause further requests. Without this interval, many nodes that start together
+/// would send so many that the monitor could match no reply, and would never stop.
+const REQUEST_INTERVAL_NANOS: u64 = 100_000_000;
+/// After a pause, the messages that have waited in sockets are received within this time.
+const BUFFERED_NANOS: u64 = 250_000_000;
+
+/// How far the timestamps of another node have been ahead of this node's time.
+#[derive(Clone, Copy, Debug)]
+struct Lead {
+    us: u64,
+    /// It is forgotten at this time, unless a further timestamp is ahead.
+    until: Instant,
+    received_at: Instant,
+    /// A greater lead that the node's probes show, and since when.
+    shown: Option<(u64, Instant)>,
+}
+
+impl Lead {
+    /// How far this node may be behind, if that node's probes are ahead by `shown_us`. They are more exact than
+    /// timestamps, but show the host's clock also after a step that its node does not follow. If they show more, only a
+    /// later timestamp can distinguish such a step from a further pause of this node, and the result is `None`
+    /// until then.
+    fn lag_us(&mut self, now: Instant, shown_us: u64) -> Option<u64> {
+        if shown_us <= self.us + CLOCK_OFFSET_MAX_US {
+            self.shown = None;
+            return Some(shown_us);
+        }
+        self.shown.take_if(|(known_us, _)| known_us.abs_diff(shown_us) > CLOCK_OFFSET_MAX_US);
+        let (_, since) = *self.shown.get_or_insert((shown_us, now));
+        (self.received_at.nanos_since(since) >= BUFFERED_NANOS).then_some(self.us)
+    }
 }
 
 impl Clock {
@@ -48,6 +87,8 @@ impl Clock {
             monitor: monitor.map(|_| Box::new(ClockMonitor::new(runtime.host_clocks()))),
             next: now,
             follows_stamps,
+            leads: BTreeMap::new(),
+            next_requests: BTreeMap::new(),
             logged_step: false,
             logged_ahead: false,
         }
@@ -82,6 +123,15 @@ impl Clock {
         // A node that reports its own clock as wrong does not contradict this one.
         let dissent_us = monitor.dissent_us(|node| cx.can(node, STAMPS, None));
         clock.set_support(monitor.is_confirmed(), dissent_us);
+        self.leads.retain(|_, lead| cx.now < lead.until);
+        let lag_us = |(node, lead): (&NodeId, &mut Lead)| {
+            let shown_us = monitor.dissent_us(|it| it == *node && cx.can(it, STAMPS, None))?;
+            Some(
+                lead.lag_us(cx.now, u64::try_from(shown_us).ok()?)
+                    .unwrap_or(Context::<D, R>::LAG_UNKNOWN),
+            )
+        };
+        clock.set_lag(self.leads.iter_mut().filter_map(lag_us).max());
         if let Some(time) = monitor.agreed_time() {
             clock.set_agreed_time(time);
         }
@@ -147,15 +197,21 @@ impl Clock {
         is_new
     }
 
-    /// Whether this node needs that node's time before it accepts writes, or decides an expiry.
-    pub(crate) fn wants_time_of<D: Disk, R: Runtime>(
-        &self,
+    /// Whether to request that node's time now, because this node needs it before it accepts writes, or decides an
+    /// expiry. If so, the request counts as sent.
+    pub(crate) fn begin_time_request<D: Disk, R: Runtime>(
+        &mut self,
         cx: &Context<D, R>,
         node: NodeId,
     ) -> bool {
         let is_unconfirmed = self.monitor.as_ref().is_some_and(|it| !it.is_confirmed());
-        (is_unconfirmed || cx.watched.serving.clock() == ClockState::Unknown)
-            && self.ahead_us(node).is_none()
+        let is_needed = (is_unconfirmed || cx.watched.serving.clock() == ClockState::Unknown)
+            && self.ahead_us(node).is_none();
+        let is_due = is_needed && self.next_requests.get(&node).is_none_or(|next| *next <= cx.now);
+        if is_due {
+            self.next_requests.insert(node, cx.now.after_nanos(REQUEST_INTERVAL_NANOS));
+        }
+        is_due
     }
 
     /// How far another node's clock is ahead of this node's time, in microseconds, if shard 0 knows it.
@@ -175,8 +231,18 @@ impl Clock {
     ) {
         let ahead_us = stamp.wall().0.saturating_sub(cx.wall.0);
         let is_far = (CLOCK_OFFSET_MAX_US..FOLLOW_US_MAX).contains(&ahead_us);
-        if is_far {
-            cx.stamps_ahead_until = cx.now.after_nanos(2 * ANNOUNCE_NANOS_MAX);
+        if is_far && self.monitor.is_some() {
+            let until = cx.now.after_nanos(2 * ANNOUNCE_NANOS_MAX);
+            let lead = self.leads.entry(from).or_insert(Lead {
+                us: 0,
+                until,
+                received_at: cx.now,
+                shown: None,
+            });
+            if ahead_us >= lead.us + CLOCK_OFFSET_MAX_US {
+                self.next = cx.now;
+            }
+            *lead = Lead { us: lead.us.max(ahead_us), until, received_at: cx.now, ..*lead };
         }
         if !is_far || !self.follows_stamps {
             return;

@@ -222,7 +222,7 @@ impl Gossip {
             return None;
         }
         let is_disputed = self.clock.received(cx, from.node, message);
-        let wants_time = self.clock.wants_time_of(cx, from.node);
+        let wants_time = self.clock.begin_time_request(cx, from.node);
         let moment = Moment { now: cx.now, wall: cx.runtime.host_clocks().wall };
         // Only shard 0 of a member runs the protocol.
         let Some(machine) = &mut self.machine else { return None };

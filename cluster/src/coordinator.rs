@@ -329,7 +329,7 @@ impl<P> Coordinator<P> {
         payload: P,
         out: &mut Vec<Action>,
     ) -> OpId {
-        self.step().continue_read(moment, request, known, payload, out)
+        self.step().continue_read(moment, request, None, known, payload, out)
     }
 
     fn step(&mut self) -> Step<'_, '_, P> {

@@ -7,7 +7,8 @@
 //! This changes no rule of the protocol. It is the round of a [`KeyOp`] whose own record turns out to be the greatest, so
 //! the proposal can be built in advance. A write that fails here continues as a `KeyOp`, with a new ballot.
 //!
-//! If the own record is on disk, it is read while the promises are on their way.
+//! If the own record is on disk, it is read while the promises are on their way. The keys may have different replicas.
+//! Each node is sent those writes that it is a replica of, and has a vote only on them.
 //!
 //! Invariant: a write is in one phase, and leaves it once. It is proposed only when another replica has promised its
 //! ballot and has no newer record. A replica that is lost for a write has no further vote on it. A batch of `n` writes
@@ -73,15 +74,31 @@ impl<P> BatchedWrite<P> {
 }
 
 /// The votes of one replica.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 struct Tally {
+    node: NodeId,
+    /// The writes that it is a replica of. The other sets count only within this one.
+    writes: WriteSet,
     promised: WriteSet,
     accepted: WriteSet,
     lost: WriteSet,
 }
 
-/// A replica that does not exist, cannot be reached, or has restarted.
-const LOST: Tally = Tally { promised: 0, accepted: 0, lost: WriteSet::MAX };
+impl Tally {
+    fn new(node: NodeId) -> Tally {
+        Tally { node, writes: 0, promised: 0, accepted: 0, lost: 0 }
+    }
+
+    /// The writes that have these positions in the replica's request for promises.
+    #[inline]
+    fn requested(&self, offsets: u128) -> WriteSet {
+        if self.writes & self.writes.wrapping_add(1) == 0 {
+            return offsets & self.writes;
+        }
+        let all = positions(self.writes).enumerate();
+        all.fold(0, |set, (offset, at)| set | (offsets >> offset & 1) << at)
+    }
+}
 
 #[derive(Debug, Default)]
 struct Votes {
@@ -91,20 +108,21 @@ struct Votes {
     /// These are in the own log.
     accepting: WriteSet,
     chosen: WriteSet,
-    /// This replica is the last.
-    nodes: [Option<NodeId>; 3],
-    tallies: [Tally; 3],
+    /// This replica is the first.
+    tallies: Vec<Tally>,
 }
 
 impl Votes {
+    #[inline]
     fn tally(&mut self, node: NodeId) -> Option<&mut Tally> {
-        Some(&mut self.tallies[self.nodes.iter().position(|it| *it == Some(node))?])
+        self.tallies.iter_mut().find(|it| it.node == node)
     }
 
     /// The writes for which two replicas have this vote.
+    #[inline]
     fn majority(&self, vote: impl Fn(&Tally) -> WriteSet) -> WriteSet {
-        let [first, second, own] = &self.tallies;
-        (vote(first) & vote(second)) | ((vote(first) | vote(second)) & vote(own))
+        let votes = self.tallies.iter().map(|it| vote(it) & it.writes);
+        votes.fold((0, 0), |(once, twice), vote| (once | vote, twice | once & vote)).1
     }
 
     fn promised(&self) -> WriteSet {
@@ -116,7 +134,7 @@ impl Votes {
     }
 }
 
-/// The CASPaxos proposer of a batch of writes to different keys with the same replicas.
+/// The CASPaxos proposer of a batch of writes to different keys.
 #[derive(Debug)]
 pub struct BatchProposer<P> {
     /// The first of its IDs. The caller sets it before it requests the promises.
@@ -137,21 +155,38 @@ impl<P> Default for BatchProposer<P> {
 }
 
 impl<P> BatchProposer<P> {
-    /// Begins an empty batch of the replica `me`. `others` are the other replicas that can be reached.
-    pub fn reset(&mut self, me: NodeId, others: [Option<NodeId>; 2]) {
+    /// Begins an empty batch of the replica `me`.
+    pub fn reset(&mut self, me: NodeId) {
         assert_eq!(self.remaining(), 0, "every write of the previous batch has ended");
         self.writes.clear();
         self.proposals.clear();
-        self.votes.reading = 0;
-        (self.deadline, self.votes.nodes) = (Instant(u64::MAX), [others[0], others[1], Some(me)]);
-        self.votes.tallies = self.votes.nodes.map(|node| node.map_or(LOST, |_| Tally::default()));
-        self.promised(me, WriteSet::MAX);
+        self.votes.tallies.clear();
+        self.votes.tallies.push(Tally {
+            writes: WriteSet::MAX,
+            promised: WriteSet::MAX,
+            ..Tally::new(me)
+        });
+        (self.deadline, self.votes.reading) = (Instant(u64::MAX), 0);
     }
 
-    /// Adds a write whose ballot this replica has promised, below its durable ceiling. Returns its position.
+    /// Adds a write whose ballot this replica has promised, below its durable ceiling. `others` are its other replicas
+    /// that can be reached. Returns its position.
     #[inline]
-    pub fn push(&mut self, token: Token, version: Version, deadline: Instant, payload: P) -> usize {
+    pub fn push(
+        &mut self,
+        token: Token,
+        others: [Option<NodeId>; 2],
+        version: Version,
+        deadline: Instant,
+        payload: P,
+    ) -> usize {
         let (at, (stored, base, until)) = (self.writes.len(), Default::default());
+        for node in others.into_iter().flatten() {
+            match self.votes.tally(node) {
+                Some(tally) => tally.writes |= 1 << at,
+                None => self.votes.tallies.push(Tally { writes: 1 << at, ..Tally::new(node) }),
+            }
+        }
         self.votes.preparing |= 1 << at;
         self.votes.reading |= 1 << at;
         self.deadline = self.deadline.min(deadline);
@@ -194,19 +229,27 @@ impl<P> BatchProposer<P> {
         usize::try_from(id.checked_sub(self.id)?).ok().filter(|at| *at < 2 * self.writes.len())
     }
 
-    /// A replica has promised these ballots, and has no newer records than this one.
-    pub fn promised(&mut self, from: NodeId, writes: WriteSet) {
-        self.votes.tally(from).into_iter().for_each(|it| it.promised |= writes);
+    /// The writes that a node is a replica of. Its request for promises lists all of them, in order.
+    #[inline]
+    pub fn writes_of(&self, node: NodeId) -> WriteSet {
+        self.votes.tallies.iter().find(|it| it.node == node).map_or(0, |it| it.writes)
     }
 
-    /// A replica has replied to one request for a promise. Returns whether that has overruled the write.
+    /// A replica has promised the ballots at these offsets of its request, and has no newer records than this one.
+    pub fn promised(&mut self, from: NodeId, offsets: u128) {
+        self.votes.tally(from).into_iter().for_each(|it| it.promised |= it.requested(offsets));
+    }
+
+    /// A replica has replied to the element at this offset of its request for promises. Returns whether that has
+    /// overruled the write.
     pub fn handle_reply(
         &mut self,
         from: NodeId,
-        at: usize,
+        offset: usize,
         ballot: Timestamp,
         result: &KeyResult<'_>,
     ) -> bool {
+        let Some(at) = positions(self.writes_of(from)).nth(offset) else { return false };
         let is_reading = at < self.writes.len() && self.votes.reading & 1 << at != 0;
         let write = self.writes.get_mut(at).filter(|it| it.version.0 == ballot);
         let Some((write, tally)) = write.zip(self.votes.tally(from)) else { return false };
@@ -247,13 +290,17 @@ impl<P> BatchProposer<P> {
 
     /// The write at a position, if it is proposed and still lacks the vote of the replica.
     pub fn awaited_from(&mut self, node: NodeId, at: usize) -> Option<&BatchedWrite<P>> {
-        let Tally { accepted, lost, .. } = *self.votes.tally(node)?;
-        self.writes.get(at).filter(|_| self.votes.accepting & !(accepted | lost) & 1 << at != 0)
+        let Tally { writes, accepted, lost, .. } = *self.votes.tally(node)?;
+        self.writes
+            .get(at)
+            .filter(|_| self.votes.accepting & writes & !(accepted | lost) & 1 << at != 0)
     }
 
-    /// A replica cannot be reached or has restarted: its earlier votes no longer count.
+    /// A replica cannot be reached or has restarted: its earlier votes no longer count, nor do later ones.
     pub fn replica_lost(&mut self, node: NodeId) {
-        self.votes.tally(node).into_iter().for_each(|it| *it = LOST);
+        if let Some(tally) = self.votes.tally(node) {
+            (tally.promised, tally.accepted, tally.lost) = (0, 0, WriteSet::MAX);
+        }
     }
 
     /// Fails those of the writes that are not proposed. Returns whether there are any.
@@ -282,9 +329,13 @@ impl<P> BatchProposer<P> {
     }
 
     /// Proposes those writes. `append` is [`Step::ProposeOwn`] for one write and its ID. It returns
-    /// [`BatchedWrite::until`], or `None` if the write is not in the own log. Send the others to both other replicas.
+    /// [`BatchedWrite::until`], or `None` if the write is not in the own log. Returns the others: send each to
+    /// both its other replicas.
     #[inline]
-    pub fn propose(&mut self, mut append: impl FnMut(u64, &BatchedWrite<P>) -> Option<Timestamp>) {
+    pub fn propose(
+        &mut self,
+        mut append: impl FnMut(u64, &BatchedWrite<P>) -> Option<Timestamp>,
+    ) -> WriteSet {
         let mut proposed = self.votes.promised();
         for at in positions(proposed) {
             let write = &mut self.writes[at];
@@ -299,13 +350,14 @@ impl<P> BatchProposer<P> {
         self.votes.accepting |= proposed;
         self.proposals.extend((proposed != 0).then_some(proposed));
         assert!(self.proposals.len() <= self.writes.len(), "each set of proposals has an ID");
+        proposed
     }
 
     /// Removes and returns the writes that a majority has accepted, and those that have failed.
     pub fn take_ended(&mut self) -> (WriteSet, WriteSet) {
         let Votes { preparing, accepting, chosen, .. } = self.votes;
         assert_eq!(preparing & accepting | (preparing | accepting) & chosen, 0, "one phase each");
-        let failed = (preparing | accepting) & self.votes.majority(|it| it.lost);
+        let failed = (preparing | accepting) & !self.votes.majority(|it| !it.lost);
         (self.votes.preparing, self.votes.accepting) = (preparing & !failed, accepting & !failed);
         (std::mem::take(&mut self.votes.chosen), failed)
     }
@@ -313,7 +365,9 @@ impl<P> BatchProposer<P> {
     /// The number of replicas that have accepted a chosen write.
     #[inline]
     pub fn acks(&self, at: usize) -> u8 {
-        2 + u8::from(self.votes.tallies.iter().all(|it| it.accepted & 1 << at != 0))
+        let accepted =
+            self.votes.tallies.iter().filter(|it| it.accepted & it.writes & 1 << at != 0);
+        2 + u8::from(accepted.count() > 2)
     }
 }
 

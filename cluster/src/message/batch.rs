@@ -14,6 +14,8 @@
 
 mod keys;
 
+use std::ops::Range;
+
 use annulus_engine::model::{NamespaceId, RecordRef, Timestamp, Token};
 use annulus_net::wire::codec::{Malformed, Reader, Write};
 
@@ -165,7 +167,27 @@ impl<'a> Writes<'a> {
         record::encode(record, message);
     }
 
-    /// The records, in the order of the coordinator's log.
+    /// Appends the records of `other` to the message that begins at `start` in `out`. Both are an encoded `Write` or
+    /// `Writes` of one epoch. The result has the ID of the first, and the longer time left.
+    #[doc(hidden)]
+    #[inline]
+    pub fn append(out: &mut Vec<u8>, start: usize, other: &[u8]) {
+        const TIME_LEFT: Range<usize> = 9..13;
+        const EPOCH: Range<usize> = 13..17;
+        let message = &mut out[start..];
+        debug_assert!(
+            [message[0], other[0]].iter().all(|it| [kind::WRITE, kind::WRITES].contains(it))
+        );
+        assert_eq!(message[EPOCH], other[EPOCH], "a replica checks one epoch for all records");
+        let time_left = |bytes: &[u8]| Reader::new(&bytes[TIME_LEFT]).u32().ok();
+        if time_left(other) > time_left(message) {
+            message[TIME_LEFT].copy_from_slice(&other[TIME_LEFT]);
+        }
+        message[0] = kind::WRITES;
+        out.extend_from_slice(&other[EPOCH.end..]);
+    }
+
+    /// The records, in the order in which they were added.
     #[inline]
     pub fn records(&self) -> impl Iterator<Item = Result<RecordRef<'a>, Malformed>> + use<'a> {
         elements(self.records, record::decode)
@@ -325,6 +347,22 @@ mod tests {
         assert_eq!((bytes[0], writes.id, writes.deadline_us, writes.epoch), (40, 7, 6, 5));
         assert_eq!(writes.records().collect::<Vec<_>>(), [Ok(record(b"a")), Ok(record(b"bc"))]);
         assert_eq!(tokens_of(&bytes), [(1, true), (2, true)]);
+    }
+
+    #[test]
+    fn appended_writes_keep_the_first_id_and_the_longer_time() {
+        let mut bytes = [&[0xff][..], &writes_of(&[b"a"])].concat();
+        for (deadline_us, key) in [(0x100, &b"bc"[..]), (0xff, b"def")] {
+            let mut other = Vec::new();
+            PeerMessage::Write { id: 8, deadline_us, epoch: 5, record: record(key) }
+                .encode(&mut other);
+            Writes::append(&mut bytes, 1, &other);
+        }
+        let Some(Ok(BatchMessage::Writes(writes))) = BatchMessage::decode(&bytes[1..]) else {
+            panic!()
+        };
+        assert_eq!((writes.id, writes.deadline_us, writes.epoch), (7, 0x100, 5));
+        assert_eq!(tokens_of(&bytes[1..]), [(1, true), (2, true), (3, true)]);
     }
 
     #[test]

@@ -5,9 +5,9 @@ pub(super) const BATCH_BYTES_MAX: usize = 16 << 10;
 /// Most bytes of one follower. A larger request gains nothing from a batch.
 pub(super) const FOLLOWER_BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
 /// Most batches of one kind that are open at once. Each request searches them.
-pub(super) const OPEN_MAX: usize = 16;
+pub(super) const OPEN_MAX: usize = 64;
 /// Most lists of followers of one kind that are kept for reuse.
-const SPARE_MAX: usize = 32;
+const SPARE_MAX: usize = 2 * OPEN_MAX;
 
 /// Empty lists of followers, which keep their memory.
 #[derive(Debug, Default)]

@@ -480,7 +480,7 @@ impl Replication {
                 let Replication { quorums, replica, .. } = self;
                 let leader = quorums.read_replicas(cx, replica, target, deadline, get, plan)?;
                 if let Some(op) = leader.filter(|_| set.is_none() && !alone) {
-                    quorums.batches.open(cx, op, deadline, placed, &plan);
+                    quorums.open_batch(cx, op, deadline, placed, &plan);
                 }
                 return Ok(());
             }
@@ -502,7 +502,7 @@ impl Replication {
             quorums.write_replicas(cx, replica, target, deadline, &mutation, plan, flags)?;
         // A relay carries one record.
         if let Some(op) = leader.filter(|_| !replicas.iter().any(|it| cx.health().is_far(*it))) {
-            quorums.batches.open(cx, op, deadline, placed, &plan);
+            quorums.open_batch(cx, op, deadline, placed, &plan);
         }
         Ok(())
     }

@@ -216,13 +216,14 @@ impl LocalReads {
         !self.replied.contains(&from) && reply.has_count(self.reads.len())
     }
 
-    /// Counts an [awaited](Self::awaits) reply. A follower continues unless the reply confirms its record.
+    /// Counts an [awaited](Self::awaits) reply. A follower continues unless a replica of its key confirms its record.
     pub(super) fn compare<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         tracking: &Tracking,
         from: NodeId,
         reply: &DigestsDone<'_>,
+        is_replica: impl Fn(Token) -> bool,
         mut continue_alone: impl FnMut(&mut Context<D, R>, ContinuedRead<'_>),
     ) {
         assert!(self.awaits(from, reply), "a replica counts once, for every follower");
@@ -230,6 +231,7 @@ impl LocalReads {
         let mut digests = reply.digests();
         for at in 0..self.reads.len() {
             let theirs = digests.next().and_then(Result::ok).flatten();
+            let theirs = theirs.filter(|_| is_replica(self.reads[at].token));
             if self.reading > 0 {
                 self.digests.push(theirs);
             }

@@ -8,6 +8,7 @@ mod batches;
 mod read;
 pub(crate) mod reading_writes;
 pub(crate) mod relay;
+mod shared_messages;
 mod staleness;
 pub(crate) mod write;
 
@@ -29,6 +30,7 @@ use annulus_net::wire::status::Status;
 use smallvec::SmallVec;
 
 use self::batches::{Batches, ReadFollowers};
+use self::shared_messages::SharedMessages;
 use crate::accounting::trace::{Subject, Trace};
 use crate::context::admission::WaitStage;
 use crate::context::responder::Responder;
@@ -63,6 +65,8 @@ pub(crate) enum OperationKind {
     Write {
         /// The message to every replica.
         envelope: Vec<u8>,
+        /// Whether a replica may be sent its records together with those of other operations.
+        may_share_message: bool,
         version: Version,
         context: Vec<u8>,
         /// Of all its writes.
@@ -94,6 +98,7 @@ impl OperationKind {
 pub(crate) struct Quorums {
     pub(crate) coordinator: InFlight<Operation>,
     pub(crate) batches: Batches,
+    shared: SharedMessages,
     /// Writes on their way to other data centres.
     pub(crate) relays: RelayedWrites,
     /// Decisions of the coordinator, to be carried out at the end of the loop iteration.
@@ -109,6 +114,7 @@ impl Quorums {
         Quorums {
             coordinator,
             batches: Batches::default(),
+            shared: SharedMessages::default(),
             relays: RelayedWrites::default(),
             actions: Vec::new(),
             acting: Vec::new(),
@@ -190,9 +196,10 @@ impl Quorums {
         while !self.actions.is_empty() {
             any = true;
             std::mem::swap(&mut acting, &mut self.actions);
+            self.send_writes(cx, &acting);
             for action in acting.drain(..) {
                 match action {
-                    Action::SendWrite { to, op } => self.send_write(cx, to, op),
+                    Action::SendWrite { .. } => {}
                     Action::SendRead { to, op, want } => self.send_read(cx, replica, to, op, want),
                     Action::Repair { to, op } => self.send_repair(cx, replica, to, op),
                     Action::Answer { op, outcome } => {
@@ -203,23 +210,6 @@ impl Quorums {
         }
         self.acting = acting;
         any
-    }
-
-    fn send_write<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, to: NodeId, op: OpId) {
-        let moment = cx.moment();
-        self.note(op, |trace| trace.request_sent(moment.now, to, Subject::Write));
-        let bits = cx.network.topology.partition_bits();
-        // The client has its answer already; the replica gets the write by catch-up.
-        let Some(Operation { token, what: OperationKind::Write { envelope, .. }, .. }) =
-            self.coordinator.payload(op)
-        else {
-            return;
-        };
-        assert!(!envelope.is_empty(), "a write is encoded, with its version, before it is sent");
-        match cx.network.peer_shard(to, token.partition(bits)) {
-            Some(to) => cx.network.outbox.post_bytes(to, Lane::Foreground, envelope),
-            None => self.fail(cx, op, to, Lack::Lost),
-        }
     }
 
     pub(crate) fn send_read<D: Disk, R: Runtime>(
@@ -332,7 +322,7 @@ impl Quorums {
         match (outcome, what) {
             (
                 Ended::Written(acks) | Ended::MayBeApplied(acks),
-                OperationKind::Write { mut envelope, version, context, sample, followers },
+                OperationKind::Write { mut envelope, version, context, sample, followers, .. },
             ) => {
                 let Acks { total, primary, durable } = acks;
                 let answer = if matches!(outcome, Ended::Written(_)) {

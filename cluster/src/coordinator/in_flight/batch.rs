@@ -1,4 +1,4 @@
-//! Batches: several requests with the same replicas and requirement that share one operation.
+//! Batches: several requests that need the same replies of the same nodes, and share one operation.
 //!
 //! The first request, the *leader*, begins the operation. *Followers* join it before its messages are sent. Each
 //! request counts in the windows and limits, but there is one plan, one timer and one reply per replica.
@@ -14,6 +14,16 @@ use crate::member::NodeId;
 use crate::message::batch::KeyDigest;
 
 impl<P> InFlight<P> {
+    /// Visits the nodes whose replies an operation awaits.
+    #[inline]
+    pub fn visit_outstanding(&self, op: OpId, visit: impl FnMut(NodeId)) {
+        match self.table.get(op).map(|entry| &entry.op) {
+            Some(Op::Read(read)) => read.outstanding().for_each(visit),
+            Some(Op::Write(write)) => write.outstanding().for_each(visit),
+            None => {}
+        }
+    }
+
     #[inline]
     #[must_use]
     pub fn has_room_in(&self, health: &Health, now: Instant, op: OpId) -> bool {
@@ -64,11 +74,20 @@ impl<'a, P> Step<'a, '_, P> {
         &mut self,
         moment: Moment,
         request: &ReadRequest<'_>,
+        leader: Option<OpId>,
         known: Option<(NodeId, KeyDigest)>,
         payload: P,
         out: &mut Vec<Action>,
     ) -> OpId {
-        let order = self.order(moment.now, request, |_| true);
+        let mut order = self.order(moment.now, request, |_| true);
+        // The leader has given up on these nodes before their health shows it.
+        if let Some(leader) =
+            leader.and_then(|it| self.state.table.get(it)).filter(|it| it.hedges > 0)
+        {
+            order.sort_by_key(|node| {
+                *node != self.state.me && leader.op.outstanding_since(*node) == Some(0)
+            });
+        }
         let ReadRequest { requirement, others, fallbacks, freshness, deadline, .. } = *request;
         let mut read =
             ReadOp::begin(requirement, self.state.me, &order, others, fallbacks, freshness);

@@ -12,11 +12,15 @@ const BALLOT: Timestamp = Timestamp(5);
 const BLIND: Goal = Goal::Write(Expect::Always, None);
 
 /// The deadline of each write is its position plus 100.
-fn batch(count: u64) -> BatchProposer<()> {
+fn batch(count: usize) -> BatchProposer<()> {
+    batch_on(&vec![[Some(FIRST), Some(SECOND)]; count])
+}
+
+fn batch_on(replicas: &[[Option<NodeId>; 2]]) -> BatchProposer<()> {
     let (mut batch, mut own) = (BatchProposer::default(), Contents::default());
-    batch.reset(OWN, [Some(FIRST), Some(SECOND)]);
-    for at in 0..count {
-        let at = batch.push(Token(at), (BALLOT, Dot::default()), Instant(100 + at), ());
+    batch.reset(OWN);
+    for (at, others) in (0..).zip(replicas) {
+        let at = batch.push(Token(at), *others, (BALLOT, Dot::default()), Instant(100 + at), ());
         batch.take_own(at, &BLIND, &mut own).unwrap();
     }
     batch
@@ -47,6 +51,33 @@ fn write_is_chosen_by_any_two_replicas_after_its_proposal() {
     assert_eq!([0, 1, 2].map(|at| batch.acks(at)), [3, 2, 2]);
     assert_eq!([batch.take_ended(), batch.take_ended()], [(0b0111, 0), (0, 0)]);
     assert_eq!(batch.remaining(), 0b1000);
+}
+
+#[test]
+fn node_has_a_vote_only_on_the_writes_that_it_is_a_replica_of() {
+    let [first, second, third] = [FIRST, SECOND, NodeId(4)].map(Some);
+    let mut batch = batch_on(&[[first, second], [second, third], [third, first], [third, None]]);
+    let third = NodeId(4);
+    assert_eq!([FIRST, SECOND, third].map(|it| batch.writes_of(it)), [0b0101, 0b0011, 0b1110]);
+    // The offsets of a reply count the writes of its sender.
+    batch.promised(FIRST, !1);
+    assert_eq!(batch.proposable(Instant(0)).0, 0b0100);
+    batch.handle_reply(third, 0, BALLOT, &KeyResult::NOTHING_NEW);
+    batch.handle_reply(SECOND, 2, BALLOT, &KeyResult::NOTHING_NEW);
+    let (proposable, id) = batch.proposable(Instant(0));
+    assert_eq!((proposable, batch.propose(|_, _| Some(BALLOT))), (0b0110, 0b0110));
+
+    let set = batch.position(id).unwrap();
+    for (from, at) in [(OWN, set), (FIRST, set), (FIRST, 1), (SECOND, 2)] {
+        batch.accepted(from, at, WriteResult::Durable);
+    }
+    assert_eq!((batch.acks(2), batch.take_ended()), (2, (0b0100, 0)));
+    assert!(batch.awaited_from(FIRST, 1).is_none() && batch.awaited_from(SECOND, 1).is_some());
+
+    batch.replica_lost(third);
+    assert_eq!(batch.take_ended(), (0, 0b1000));
+    batch.replica_lost(SECOND);
+    assert_eq!((batch.take_ended(), batch.remaining()), ((0, 0b0010), 0b0001));
 }
 
 #[test]

@@ -275,9 +275,14 @@ impl Paxos {
         let batch = sent.iter().position(is_answered).and_then(|at| sent.remove(at));
         let Some(Batch { mut followers, .. }) = batch else { return };
         self.batches.followers -= followers.len();
-        followers.compare(cx, &replica.tracking, from, reply, |cx, it| {
-            self.continue_read(cx, replica, it)
-        });
+        followers.compare(
+            cx,
+            &replica.tracking,
+            from,
+            reply,
+            |_| true,
+            |cx, it| self.continue_read(cx, replica, it),
+        );
         answer_reads(cx, &mut followers, clients);
         self.batches.detach(cx, followers);
     }

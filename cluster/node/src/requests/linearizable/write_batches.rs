@@ -6,11 +6,12 @@
 //! end of the iteration   -> KeyPrepares -> KeyPromises -> the own log, KeyAccepts -> WriteDone -> reply
 //!                                       -> anything else that decides: an operation, with a new ballot
 //! ```
-//! A [`BatchProposer`] makes the decisions. This file admits followers and passes replies on, and `advance.rs` acts.
+//! The keys may have different replicas: each node gets one message with its share. A [`BatchProposer`] makes the decisions. This file admits followers and passes replies on, and `advance.rs` acts.
 //!
 //! Invariant: a follower is the first in the queue of its key, and its version ends as a record or as a void.
 
 mod advance;
+mod message;
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -32,6 +33,7 @@ use annulus_engine::shard::{Found, Probe};
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::status::Status;
 
+use self::message::BatchMessage;
 use crate::accounting::timing::{Follower, Label};
 use crate::context::done::Reader;
 use crate::context::{Context, Network, TASKS_MAX};
@@ -81,14 +83,16 @@ fn record<'a>(
 struct Route {
     namespace: NamespaceId,
     epoch: u32,
-    /// The other replicas. `None` if it does not exist or is not connected.
-    peers: [Option<PeerShard>; 2],
 }
 
 #[derive(Debug, Default)]
 struct Batch {
     proposer: BatchProposer<FollowingWrite>,
     route: Route,
+    /// The other replicas of all writes, with one shard of each node. Those that are lost are removed.
+    peers: Vec<PeerShard>,
+    /// A replica is lost, and has no vote on a further write.
+    is_closed: bool,
     /// From before the reads of all own records.
     basis: Option<Basis>,
     began: Instant,
@@ -156,6 +160,7 @@ pub(super) struct WriteBatches {
     due: Option<Instant>,
     /// Scratch space.
     buffer: Vec<u8>,
+    message: BatchMessage,
     tokens: Vec<Token>,
 }
 
@@ -248,10 +253,10 @@ impl WriteBatches {
     /// Sends a proposal again, if it still lacks the vote of the replica.
     pub(super) fn resend(&mut self, network: &mut Network, id: u64, to: NodeId) {
         let Some((index, at)) = self.find(id) else { return };
-        let Batch { proposer, route, bytes, .. } = &mut self.sent[index];
+        let Batch { proposer, route, peers, bytes, .. } = &mut self.sent[index];
         if let Some(write @ &BatchedWrite { until: Some(until), .. }) =
             proposer.awaited_from(to, at)
-            && let Some(peer) = route.peers.into_iter().flatten().find(|it| it.node == to)
+            && let Some(&peer) = peers.iter().find(|it| it.node == to)
         {
             let (epoch, record) = (route.epoch, record(write, route, bytes));
             let message = PeerMessage::KeyAccept { id, epoch, until, record };
@@ -261,8 +266,9 @@ impl WriteBatches {
 
     /// A node cannot be reached or has restarted.
     pub(super) fn replica_lost(&mut self, now: Instant, node: NodeId) {
-        for Batch { proposer, route, .. } in self.open.iter_mut().chain(&mut self.sent) {
-            route.peers = route.peers.map(|peer| peer.filter(|it| it.node != node));
+        for Batch { proposer, peers, is_closed, .. } in self.open.iter_mut().chain(&mut self.sent) {
+            peers.retain(|it| it.node != node);
+            *is_closed = true;
             proposer.replica_lost(node);
             self.due = Some(now);
         }
@@ -276,14 +282,15 @@ impl WriteBatches {
         }
     }
 
-    /// The index of an open batch that a write may join, which may be a new one.
+    /// The index of an open batch that a write may join, which may be a new one, and the write's other replicas. A replica
+    /// is `None` if it does not exist or is not connected.
     #[inline]
     fn find_open<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,
         token: Token,
         namespace: NamespaceId,
-    ) -> Option<usize> {
+    ) -> Option<(usize, [Option<PeerShard>; 2])> {
         let (topology, partition) =
             (&cx.network.topology, token.partition(cx.map.partition_bits()));
         let (own, epoch) = (topology.own(), topology.generation());
@@ -291,23 +298,27 @@ impl WriteBatches {
         let mut next_peer = || cx.network.peer_shard(*others.next()?, partition);
         let peers = [next_peer(), next_peer()];
         if others.next().is_some()
+            || peers == [None; 2]
             || topology.other_replicas(partition).is_some()
             || voting::check(cx, epoch, token).is_err()
         {
             return None;
         }
-        let found = self.open.iter().rposition(|Batch { route, proposer, bytes, .. }| {
-            (route.namespace, route.epoch) == (namespace, epoch)
-                && (route.peers == peers || route.peers == [peers[1], peers[0]])
-                && proposer.writes.len() < REQUESTS_MAX
-                && bytes.len() < BATCH_BYTES_MAX
+        let found = self.open.iter().rposition(|batch| {
+            let is_other_shard = |known: &PeerShard| {
+                peers.iter().flatten().any(|it| it.node == known.node && it.shard != known.shard)
+            };
+            (batch.route.namespace, batch.route.epoch) == (namespace, epoch)
+                && batch.proposer.writes.len() < REQUESTS_MAX
+                && batch.bytes.len() < BATCH_BYTES_MAX
+                && !batch.is_closed
+                && !batch.peers.iter().any(is_other_shard)
         });
-        found.or_else(|| self.open(cx, Route { namespace, epoch, peers }))
+        Some((found.or_else(|| self.open(cx, Route { namespace, epoch }))?, peers))
     }
 
     fn open<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, route: Route) -> Option<usize> {
         if self.open.len() == OPEN_MAX
-            || route.peers == [None; 2]
             || cx.network.peers.is_splitting()
             || voting::must_sync(cx)
             || cx.served_namespace(cx.network.topology.own(), route.namespace).is_none()
@@ -317,8 +328,10 @@ impl WriteBatches {
         }
         let mut batch = self.spares.take();
         (batch.route, batch.began, batch.new_ttls) = (route, cx.now, None);
+        batch.is_closed = false;
         batch.bytes.clear();
-        batch.proposer.reset(cx.network.topology.own(), route.peers.map(|it| Some(it?.node)));
+        batch.peers.clear();
+        batch.proposer.reset(cx.network.topology.own());
         self.open.push(batch);
         self.due = Some(cx.now);
         Some(self.open.len() - 1)
@@ -381,8 +394,8 @@ impl Paxos {
             || begun.needed > 0
             || flags.has(OperationFlags::TRACE)
             || flags.has(OperationFlags::ADD)
-// A write that leaves its batch keeps no flags.
-|| (flags.has(OperationFlags::REPEATED) && matches!(goal, Goal::Write(Expect::Absent, _)))
+            // A write that leaves its batch keeps no flags.
+            || (flags.has(OperationFlags::REPEATED) && matches!(goal, Goal::Write(Expect::Absent, _)))
             || key.len() + begun.value.len() > FOLLOWER_BYTES_MAX
             || deadline <= cx.now
             || self.queues.contains(token)
@@ -392,7 +405,8 @@ impl Paxos {
         {
             return None;
         }
-        let (write, index) = (begun.write?, self.write_batches.find_open(cx, token, namespace)?);
+        let (write, (index, others)) =
+            (begun.write?, self.write_batches.find_open(cx, token, namespace)?);
         let read = |it: Option<RecordRef<'_>>| self.contents.read(Timestamp::ZERO, it.as_ref());
         if cx.store.is_settling_in(token, namespace) {
             return None;
@@ -414,7 +428,7 @@ impl Paxos {
             return None;
         }
         let WriteBatches { open, buffer, followers, .. } = &mut self.write_batches;
-        let Batch { proposer, bytes, basis, new_ttls, .. } = &mut open[index];
+        let Batch { proposer, peers, bytes, basis, new_ttls, .. } = &mut open[index];
         let target = target.take().expect("the write has not begun");
         let mut follower = cx.timings.defer_follower(target, || label(write, namespace, key));
         if proposer.writes.is_empty() {
@@ -437,7 +451,12 @@ impl Paxos {
         let (kind, expiry_ms, header) = (Kind::Delete, 0, value.start);
         let payload =
             FollowingWrite { follower, place, goal, write, kind, expiry_ms, key, header, value };
-        let at = proposer.push(token, version, deadline, payload);
+        let at = proposer.push(token, others.map(|it| Some(it?.node)), version, deadline, payload);
+        for peer in others.into_iter().flatten() {
+            if !peers.contains(&peer) {
+                peers.push(peer);
+            }
+        }
         if let Some(start) = write.expiry.start() {
             let (writes, earliest) = new_ttls.unwrap_or((0, start));
             *new_ttls = Some((writes | 1 << at, earliest.min(start)));

@@ -8,14 +8,18 @@
 //! ```
 //! A lone request is a leader without followers, so nothing waits for a batch to fill.
 //!
-//! Invariant: a follower would have had the same plan as its leader: the same replicas, fallback replicas, shards on
-//! those nodes, requirement and topology generation. A batch is closed before any of its messages is sent.
+//! Invariant: a follower has its leader's requirement and topology generation, and could have been sent to the same
+//! shards. A write has the same replicas. A read has those that its leader reads, and may differ in the others. A batch
+//! is closed before any of its messages is sent.
 
 mod reads;
 mod writes;
 
-use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::{OpId, Requirement, Scope};
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use annulus_cluster::coordinator::{Fallbacks, OpId, Requirement, Scope};
+use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, PartitionId};
 use annulus_engine::runtime::Runtime;
@@ -27,11 +31,13 @@ use smallvec::SmallVec;
 use crate::Replication;
 use crate::context::Context;
 use crate::delivery::reply::Target;
+use crate::health::abilities::{ANSWERS, CURRENT, TIMELY, TRUSTED};
 use crate::metadata::namespaces::{Mode, Namespace};
 use crate::metadata::upgrade::Feature;
 use crate::requests::batching::{BATCH_BYTES_MAX, OPEN_MAX, Spares};
 use crate::requests::coordinator::{PlacedRequest, QuorumPlan};
 use crate::requests::local_reads::ReadingBatches;
+use crate::requests::quorum::{Operation, OperationKind, Quorums};
 
 pub(super) use self::reads::ReadFollowers;
 pub(crate) use self::writes::WriteFollowers;
@@ -79,16 +85,38 @@ struct OpenBatch {
     partition: PartitionId,
     deadline: Instant,
     requirement: Requirement,
-    replicas: SmallVec<[NodeId; 6]>,
-    fallbacks: SmallVec<[NodeId; 16]>,
+    topology: Rc<Topology>,
+    /// These nodes are replicas of every follower.
+    nodes: SmallVec<[NodeId; 6]>,
+    /// Their [`signature`].
+    signature: u64,
+    fallbacks: FallbackUse,
     requests: usize,
     bytes: usize,
+}
+
+/// What fallback replicas mean to a batch.
+#[derive(Clone, Debug)]
+enum FallbackUse {
+    Never,
+    /// Only after a failure. Any node can then keep a hint, and reads continue with their own fallback replicas.
+    Spare,
+    /// The last of these is sent the request, so the list of each follower must begin with them.
+    Sent(SmallVec<[NodeId; 4]>),
+}
+
+/// One bit for each node. A set can contain another one only if its signature does.
+#[inline]
+fn signature(nodes: &[NodeId]) -> u64 {
+    nodes.iter().fold(0, |bits, node| bits | 1 << (node.0 % u64::BITS))
 }
 
 /// The open batches of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct Batches {
-    open: Vec<OpenBatch>,
+    open: VecDeque<OpenBatch>,
+    /// For the reads that continue by themselves.
+    fallbacks: Fallbacks,
     /// The numbers of shards that other nodes have had, apart from this node's number.
     shard_counts: Vec<u32>,
     pub(super) reading: ReadingBatches<Box<ReadFollowers>>,
@@ -110,10 +138,12 @@ impl Batches {
             self.shard_counts.push(count);
         }
     }
+}
 
+impl Quorums {
     /// Lets later requests join the operation that this request has begun, if it is of a kind that allows that.
     #[inline]
-    pub(crate) fn open<D: Disk, R: Runtime>(
+    pub(crate) fn open_batch<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,
         op: OpId,
@@ -123,25 +153,59 @@ impl Batches {
     ) {
         let PlacedRequest { request, namespace, topology, partition, scope, hops, .. } = *placed;
         let Some(kind) = BatchKind::of(request, topology.generation(), hops) else { return };
+        let own = topology.own();
         if !cx.schema.has(Feature::Batches)
             || namespace.mode != Mode::Lww
             || scope != Scope::All
             || topology.other_replicas(partition).is_some()
-            || !plan.replicas.contains(&topology.own())
+            || !plan.replicas.contains(&own)
         {
             return;
         }
-        if self.open.len() == OPEN_MAX {
-            self.open.remove(0);
+        let mut nodes = SmallVec::from_slice(&[own]);
+        self.coordinator.visit_outstanding(op, |node| nodes.extend((node != own).then_some(node)));
+        let fallbacks = match plan.fallbacks {
+            [] => FallbackUse::Never,
+            _ if nodes.iter().all(|node| plan.replicas.contains(node)) => FallbackUse::Spare,
+            all => {
+                let count =
+                    all.iter().rposition(|node| nodes.contains(node)).map_or(0, |last| last + 1);
+                FallbackUse::Sent(SmallVec::from_slice(&all[..count]))
+            }
+        };
+        if let Some(Operation { what: OperationKind::Write { may_share_message, .. }, .. }) =
+            self.coordinator.payload_mut(op)
+        {
+            *may_share_message = true;
         }
-        self.open.push(OpenBatch {
+        // A read with other replicas relies on the leader's choice and hedge, so the leader must have had a choice. It may
+        // also need a certain replica (`current.rs`).
+        let is_choice = |node: &NodeId| {
+            *node == own
+                || (cx.can(*node, TRUSTED | ANSWERS | TIMELY, None) && !cx.health().is_far(*node))
+        };
+        if kind.opcode != Opcode::Get
+            || topology.nodes().len() == plan.replicas.len()
+            || matches!(fallbacks, FallbackUse::Sent(_))
+            || !cx.all_can(CURRENT)
+            || !plan.replicas.iter().all(is_choice)
+        {
+            nodes = SmallVec::from_slice(plan.replicas);
+        }
+        let open = &mut self.batches.open;
+        if open.len() == OPEN_MAX {
+            open.pop_front();
+        }
+        open.push_back(OpenBatch {
             op,
             kind,
             partition,
             deadline,
             requirement: plan.requirement,
-            replicas: SmallVec::from_slice(plan.replicas),
-            fallbacks: SmallVec::from_slice(plan.fallbacks),
+            topology: Rc::clone(topology),
+            signature: signature(&nodes),
+            nodes,
+            fallbacks,
             requests: 1,
             bytes: 0,
         });
@@ -199,20 +263,25 @@ impl Replication {
         }
         let (replicas, partitioning) = (topology.replicas(partition), topology.partitioning());
         let tolerance_nanos = deadline.nanos_since(cx.now) / DEADLINE_DIVISOR;
-        let Replication { quorums, fallbacks, .. } = self;
+        let (Replication { quorums, fallbacks, .. }, absent) = (self, !signature(replicas));
         let Batches { open, shard_counts, .. } = &quorums.batches;
         let at = open.iter().rposition(|batch| {
             let is_same_shard = |count: &u32| {
                 partitioning.shard_of(partition, *count)
                     == partitioning.shard_of(batch.partition, *count)
             };
-            batch.kind == kind
-                && batch.replicas.len() == replicas.len()
-                && replicas.iter().all(|node| batch.replicas.iter().any(|it| it == node))
+            batch.signature & absent == 0
+                && batch.kind == kind
+                && batch.nodes.iter().all(|node| replicas.contains(node))
+                && topology.replicas(batch.partition).len() == replicas.len()
                 && batch.deadline.0.abs_diff(deadline.0) <= tolerance_nanos
                 && shard_counts.iter().all(is_same_shard)
-                && (batch.fallbacks.is_empty()
-                    || batch.fallbacks[..] == *fallbacks.of(topology, partition, Scope::All))
+                && match &batch.fallbacks {
+                    FallbackUse::Sent(sent) => {
+                        fallbacks.of(topology, partition, Scope::All).starts_with(sent)
+                    }
+                    FallbackUse::Never | FallbackUse::Spare => true,
+                }
         })?;
         let batch = &open[at];
         let has_room = batch.requests < annulus_cluster::message::batch::REQUESTS_MAX

@@ -192,7 +192,14 @@ impl Quorums {
             token: record.token,
             namespace: record.namespace,
             epoch,
-            what: OperationKind::Write { envelope, version, context, sample, followers: None },
+            what: OperationKind::Write {
+                envelope,
+                may_share_message: false,
+                version,
+                context,
+                sample,
+                followers: None,
+            },
             trace,
         };
         let actions = &mut self.actions;
@@ -373,8 +380,23 @@ impl Quorums {
         self.fail(cx, op, own, Lack::Refused);
     }
 
-    /// A replica has replied to a write.
+    /// A replica has replied to the message with this ID.
     pub(crate) fn write_done<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        from: NodeId,
+        mut op: OpId,
+        result: WriteResult,
+    ) {
+        self.count_reply(cx, from, op, result);
+        while let Some(next) = self.shared.take_next(from, op) {
+            op = next;
+            cx.timings.waited(self.origin_of(op), from);
+            self.count_reply(cx, from, op, result);
+        }
+    }
+
+    fn count_reply<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         from: NodeId,

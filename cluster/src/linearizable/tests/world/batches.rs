@@ -53,8 +53,8 @@ impl World {
             return false;
         }
         let mut batch = BatchProposer::default();
-        batch.reset(id(at), others(at).map(|it| Some(id(it))));
-        batch.push(T, version, deadline, (own, true));
+        batch.reset(id(at));
+        batch.push(T, others(at).map(|it| Some(id(it))), version, deadline, (own, true));
         let operation = replica.ops.get_mut(&op).unwrap();
         (operation.version, operation.batch) = (Some(version), Some(batch));
         replica.queue.push_back(op);

@@ -131,6 +131,112 @@ fn writes_reach_exactly_the_replicas_of_their_keys() {
     }
 }
 
+/// Keys of the default namespace that the first node is a replica of, each with its other replicas.
+fn keys_of_first_node(cluster: &Cluster) -> (Vec<String>, Vec<Vec<u32>>) {
+    let others = |key: String| {
+        let partition = Token::of(NamespaceId(0), key.as_bytes(), 3).partition(BITS);
+        let replicas = cluster.nodes[0].server.topology().replicas(partition);
+        let others: Vec<_> = replicas.iter().map(|it| it.0).filter(|it| *it != 1).collect();
+        (others.len() == 2).then_some((key, others))
+    };
+    keys(120).into_iter().filter_map(others).unzip()
+}
+
+#[test]
+fn writes_with_different_replicas_share_one_message_per_node() {
+    let mut cluster = finalized(7);
+    let (keys, others) = keys_of_first_node(&cluster);
+    assert!(others.iter().collect::<BTreeSet<_>>().len() > 6);
+    let ids = begin_puts(&mut cluster, 1, &keys, "v");
+    cluster.turn();
+    assert_eq!(cluster.nodes[1..].iter().map(requests_in).collect::<Vec<_>>(), [1; 6]);
+    // Only the second node receives its message, so its reply must count for its own keys and for no other.
+    let held: Vec<_> =
+        cluster.nodes[2..].iter_mut().map(|it| std::mem::take(&mut it.inbox)).collect();
+    cluster.run(20 * MS);
+    for (id, others) in ids.iter().zip(&others) {
+        assert_eq!(cluster.nodes[0].answers.0.contains_key(id), others.contains(&2), "{others:?}");
+    }
+    cluster.nodes[2..].iter_mut().zip(held).for_each(|(node, held)| node.inbox.extend(held));
+    for id in ids {
+        assert_eq!(cluster.wait(1, id).0, Status::OK);
+    }
+    assert_nothing_in_flight(&mut cluster);
+}
+
+#[test]
+fn reads_with_different_replicas_share_batches_and_survive_any_paused_node() {
+    for paused in 2..=7 {
+        let mut cluster = finalized(7);
+        let (keys, _) = keys_of_first_node(&cluster);
+        put_all(&mut cluster, 2, &keys, "old");
+        // The first node misses every third write.
+        let missed: Vec<_> = keys.iter().step_by(3).cloned().collect();
+        cluster.lossy = Some(Lane::Background);
+        cluster.paused = Some(1);
+        for key in &missed {
+            let partition = Token::of(NamespaceId(0), key.as_bytes(), 3).partition(BITS);
+            let replicas = cluster.nodes[0].server.topology().replicas(partition);
+            let coordinator = replicas.iter().find(|it| it.0 != 1).unwrap().0;
+            put_all(&mut cluster, coordinator, std::slice::from_ref(key), "new");
+        }
+        cluster.nodes[0].inbox.retain(|(_, bytes)| !is_request(bytes));
+        cluster.paused = None;
+        cluster.turn();
+        cluster.paused = Some(paused);
+        let ids = begin_gets(&mut cluster, &keys);
+        cluster.turn();
+        assert!(cluster.nodes.iter().all(|it| requests_in(it) <= 2), "a leader and its followers");
+        cluster.run(100 * MS);
+        assert_eq!(cluster.nodes[0].answers.0.len(), keys.len());
+        for (key, (value, replicas)) in keys.iter().zip(values(&mut cluster, &ids)) {
+            assert_eq!(
+                (&*value, replicas >= 2),
+                (if missed.contains(key) { "new" } else { "old" }, true),
+                "{key}"
+            );
+        }
+        cluster.paused = None;
+        assert_nothing_in_flight(&mut cluster);
+    }
+}
+
+#[test]
+fn reads_do_not_follow_a_leader_that_has_only_one_replica_to_choose() {
+    let mut cluster = finalized(5);
+    let (keys, others) = keys_of_first_node(&cluster);
+    cluster.cut_off(3);
+    cluster.run(10 * MS);
+    cluster.paused = Some(2);
+    let with = |wanted: [u32; 2]| {
+        let is_wanted =
+            |(_, others): &(&String, &Vec<u32>)| wanted.iter().all(|it| others.contains(it));
+        keys.iter().zip(&others).find(is_wanted).unwrap().0.clone()
+    };
+    let ids = begin_gets(&mut cluster, &[with([2, 3]), with([2, 4]), with([2, 5])]);
+    cluster.run(30 * MS);
+    assert!(ids[1..].iter().all(|id| cluster.nodes[0].answers.0.contains_key(id)));
+}
+
+#[test]
+fn deletes_do_not_share_the_message_of_puts_that_a_full_replica_refuses() {
+    let (mut cluster, keys) = (finalized(3), keys(4));
+    let operation = |(at, key): (usize, _)| match put_of(0, key, OperationFlags::default()) {
+        Operation::Put(Put { token, namespace, key, options, .. }) if at % 2 == 1 => {
+            Operation::Delete(annulus_net::wire::operation::Delete {
+                token,
+                namespace,
+                key,
+                options,
+            })
+        }
+        put => put,
+    };
+    begin(&mut cluster, 1, keys.iter().map(String::as_str).enumerate().map(operation));
+    cluster.turn();
+    assert_eq!(requests_in(&cluster.nodes[1]), 2);
+}
+
 #[test]
 fn batch_is_not_acknowledged_without_a_quorum() {
     let mut cluster = finalized(3);

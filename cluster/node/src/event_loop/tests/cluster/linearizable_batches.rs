@@ -81,6 +81,41 @@ fn reads_share_one_message_only_after_finalization() {
 }
 
 #[test]
+fn writes_with_different_replicas_share_one_message_per_node() {
+    let mut cluster = with_namespace(finalized(7));
+    let replicas_of = |cluster: &Cluster, key: &str| {
+        let partition = Token::of(NamespaceId(REGISTERS), key.as_bytes(), 3).partition(BITS);
+        cluster.nodes[0].server.topology().replicas(partition).to_vec()
+    };
+    let mut keys = keys(400);
+    keys.retain(|key| replicas_of(&cluster, key)[0] == NodeId(1));
+    // A batch needs a durable ceiling above its ballots.
+    let server = &cluster.nodes[0].server;
+    let ahead = Timestamp::new(WallMicros(server.cx.wall.0 + 50_000), 0);
+    server.shard().ceiling_above(ahead, server.cx.wall).unwrap();
+    cluster.run(10 * MS);
+    let ids = begin(
+        &mut cluster,
+        1,
+        keys.iter().map(|key| put_of(REGISTERS, key, OperationFlags::default())),
+    );
+    cluster.turn();
+    let batches = |node: &Node| node.inbox.iter().filter(|(_, it)| is_batch(it)).count();
+    assert_eq!(cluster.nodes[1..].iter().map(batches).max(), Some(1));
+    assert_eq!(count_in_flight(&cluster, is_key_request), 2, "only the leader runs alone");
+    // Only the second node runs, so its votes must count for its own keys and for no other.
+    cluster.isolated.extend(3..=7);
+    cluster.run(20 * MS);
+    let mut chosen = 0;
+    for (id, key) in ids.iter().zip(&keys) {
+        let is_written = cluster.nodes[0].answers.0.get(id).is_some_and(|it| it.0 == Status::OK);
+        assert_eq!(is_written, replicas_of(&cluster, key).contains(&NodeId(2)), "{key}");
+        chosen += usize::from(is_written);
+    }
+    assert!((2..keys.len()).contains(&chosen), "{chosen}");
+}
+
+#[test]
 fn follower_returns_a_write_that_its_replica_has_missed() {
     for (missed, is_flushed) in [(0..7, false), (3..9, false), (3..9, true)] {
         let (mut cluster, keys) = (with_namespace(finalized(3)), keys(COUNT));

@@ -14,7 +14,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Applied;
 use annulus_net::wire::fields::OperationFlags;
 
-use super::{Batch, FollowingWrite, Route, WriteBatches, record};
+use super::{Batch, BatchMessage, FollowingWrite, Route, WriteBatches, record};
 use crate::accounting::timing::TrackingId;
 use crate::context::Context;
 use crate::context::admission::WaitStage;
@@ -27,16 +27,22 @@ use crate::requests::linearizable::steps::{append_proposal, reserved_until};
 use crate::requests::linearizable::{Begun, Paxos};
 
 impl Batch {
+    /// Sends each replica its share of a message about these writes.
     fn post<D: Disk, R: Runtime>(
         &self,
         cx: &mut Context<D, R>,
         basis: Option<Basis>,
-        message: &[u8],
+        message: &BatchMessage,
+        writes: WriteSet,
     ) {
-        for peer in self.route.peers.into_iter().flatten() {
-            cx.network
-                .outbox
-                .post_read(peer, basis.map(|it| it.version), |out| out.extend_from_slice(message));
+        for peer in &self.peers {
+            message.post(
+                &mut cx.network.outbox,
+                *peer,
+                basis,
+                writes,
+                self.proposer.writes_of(peer.node),
+            );
         }
     }
 
@@ -80,20 +86,21 @@ impl Paxos {
     }
 
     fn request_promises<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
-        let WriteBatches { open, sent, spares, buffer, .. } = &mut self.write_batches;
+        let WriteBatches { open, sent, spares, message, .. } = &mut self.write_batches;
         open.sort_unstable_by_key(|batch| batch.proposer.id);
         for batch in open.drain(..) {
             if batch.proposer.writes.is_empty() {
                 spares.give_back(batch);
                 continue;
             }
-            buffer.clear();
-            KeyPrepares::begin(buffer, batch.proposer.id, batch.route.epoch, batch.route.namespace);
+            let Route { namespace, epoch } = batch.route;
+            message.begin(|out| KeyPrepares::begin(out, batch.proposer.id, epoch, namespace));
             for BatchedWrite { token, version, stored, payload, .. } in &batch.proposer.writes {
                 let key = &batch.bytes[payload.key.clone()];
-                KeyPrepares::push(buffer, *token, key, version.0, *stored);
+                message.push(|out| KeyPrepares::push(out, *token, key, version.0, *stored));
             }
-            batch.post(cx, batch.basis, buffer);
+            let all = WriteSet::MAX >> (WriteSet::BITS as usize - batch.proposer.writes.len());
+            batch.post(cx, batch.basis, message, all);
             sent.push_back(batch);
         }
     }
@@ -129,24 +136,23 @@ impl Paxos {
 
     /// Appends the promised writes to the own log, and sends them to the other replicas.
     fn propose_writes<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, batch: &mut Batch) {
-        let Route { namespace, epoch, .. } = batch.route;
+        let Route { namespace, epoch } = batch.route;
         let (writes @ 1.., id) = batch.proposer.proposable(cx.now) else { return };
-        let WriteBatches { buffer, tokens, .. } = &mut self.write_batches;
+        let WriteBatches { message, tokens, .. } = &mut self.write_batches;
         tokens.clear();
         tokens.extend(positions(writes).map(|at| batch.proposer.writes[at].token));
         cx.store.prefetch_writes(tokens);
-        buffer.clear();
-        KeyAccepts::begin(buffer, id, epoch);
+        message.begin(|out| KeyAccepts::begin(out, id, epoch));
         let wall = cx.runtime.stamping(cx.wall);
         let mut sample = WriteSample { began: cx.now, bytes: 0, count: 0, is_put: true };
         let (mut last, mut deadline, mut not_before) = (None, cx.now, cx.now);
-        batch.proposer.propose(|id, write| {
+        let proposed = batch.proposer.propose(|id, write| {
             let record = record(write, &batch.route, &batch.bytes);
             let has_next = self.queues.has_next(write.payload.place);
             let until = reserved_until(record.timestamp, write.base, has_next, wall);
             // An operation meets the error again, and reports it.
             let lsn = append_proposal(cx, &self.promises, epoch, &record, until, wall).ok()?;
-            KeyAccepts::push(buffer, &KeyProposal { id, until, record });
+            message.push(|out| KeyAccepts::push(out, &KeyProposal { id, until, record }));
             let bytes = record.key.len() + record.value.len();
             sample.add(bytes);
             not_before = not_before.max(cx.throttle(bytes));
@@ -155,7 +161,7 @@ impl Paxos {
             Some(until)
         });
         let Some(applied) = last else { return };
-        batch.post(cx, None, buffer);
+        batch.post(cx, None, message, proposed);
         let (origin, trace) = (Some(WriteOrigin::Proposal(id)), false);
         cx.writes.push(Waiting { applied, deadline, not_before, sample, namespace, origin, trace });
     }
@@ -168,7 +174,7 @@ impl Paxos {
         chosen: WriteSet,
         clients: &mut impl Responder,
     ) {
-        let (Route { namespace, epoch, .. }, began) = (batch.route, batch.began);
+        let (Route { namespace, epoch }, began) = (batch.route, batch.began);
         let mut samples =
             [false, true].map(|is_put| WriteSample { began, bytes: 0, count: 0, is_put });
         for at in positions(chosen) {

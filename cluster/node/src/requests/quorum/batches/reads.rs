@@ -6,18 +6,18 @@
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::Basis;
-use annulus_cluster::coordinator::{OpId, ReadRequest};
+use annulus_cluster::coordinator::{OpId, ReadRequest, Scope};
 use annulus_cluster::message::Want;
 use annulus_cluster::message::batch::{DigestsDone, KeyDigest};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
-use annulus_engine::model::{Instant, Token};
+use annulus_engine::model::{Instant, PartitionId, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Found, Probe};
 use annulus_net::wire::operation::Get;
 use annulus_net::wire::response::ReadInfo;
 
-use super::OpenBatch;
+use super::{FallbackUse, OpenBatch};
 use crate::accounting::timing::{Label, TrackingId};
 use crate::context::done::Reader;
 use crate::context::responder::Responder;
@@ -25,6 +25,7 @@ use crate::context::view::ReplicaStatus;
 use crate::context::{Context, TASKS_MAX};
 use crate::delivery::answer::Origin;
 use crate::delivery::reply::{ReadKey, Target, with_read_answer};
+use crate::membership::rebalance::split::is_any_splitting;
 use crate::metrics::Stage;
 use crate::replica::{Replica, basis};
 use crate::requests::local_reads::{ContinuedRead, LocalReads};
@@ -36,6 +37,14 @@ pub(crate) struct ReadFollowers {
     /// The batch as it was when the first of them joined.
     batch: Option<OpenBatch>,
     pub(crate) reads: LocalReads,
+}
+
+impl OpenBatch {
+    /// The partition and the replicas of a follower.
+    fn place(&self, token: Token) -> (PartitionId, &[NodeId]) {
+        let partition = token.partition(self.topology.partition_bits());
+        (partition, self.topology.replicas(partition))
+    }
 }
 
 impl ReadFollowers {
@@ -151,11 +160,17 @@ impl Quorums {
         batch: &OpenBatch,
         LoneRead { origin, began, deadline, token, key, known }: LoneRead<'_>,
     ) -> OpId {
+        let (partition, primaries) = batch.place(token);
+        let fallbacks = match batch.fallbacks {
+            FallbackUse::Never => &[],
+            _ if is_any_splitting(cx, primaries) => &[],
+            _ => self.batches.fallbacks.of(&batch.topology, partition, Scope::All),
+        };
         let request = ReadRequest {
             requirement: batch.requirement,
-            primaries: &batch.replicas,
+            primaries,
             others: &[],
-            fallbacks: &batch.fallbacks,
+            fallbacks,
             freshness: None,
             deadline,
         };
@@ -168,7 +183,7 @@ impl Quorums {
             trace: None,
         };
         let (moment, mut step) = (cx.moment(), self.coordinator.step(cx.health_mut()));
-        step.continue_read(moment, &request, known, operation, &mut self.actions)
+        step.continue_read(moment, &request, Some(batch.op), known, operation, &mut self.actions)
     }
 
     fn continue_follower<D: Disk, R: Runtime>(
@@ -272,14 +287,20 @@ impl Quorums {
         let op = OpId(reply.id);
         let is_sent = self.batches.open.iter().all(|it| it.op != op);
         let counts = |it: &mut Box<ReadFollowers>| {
-            let is_replica = it.batch.as_ref().is_some_and(|it| it.replicas.contains(&from));
+            let is_replica = it
+                .batch
+                .as_ref()
+                .is_some_and(|it| it.topology.replicas(it.partition).contains(&from));
             is_sent && is_replica && it.reads.awaits(from, reply)
         };
         let Some(mut followers) = self.followers_of(op).and_then(|it| it.take_if(counts)) else {
             return;
         };
         let (batch, reads) = followers.split();
-        reads.compare(cx, &replica.tracking, from, reply, |cx, it| {
+        // The leader may have hedged with a node that is not a replica of every follower.
+        let is_common = batch.nodes.contains(&from);
+        let is_replica = |token| is_common || batch.place(token).1.contains(&from);
+        reads.compare(cx, &replica.tracking, from, reply, is_replica, |cx, it| {
             self.continue_follower(cx, replica, batch, it)
         });
         let answers = reads.answers();

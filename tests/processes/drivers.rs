@@ -745,3 +745,57 @@ fn dropped_calls_lose_nothing_of_a_scan_a_range_or_a_feed() {
     let keys: BTreeSet<_> = batches.iter().flat_map(|it| &it.records).map(|it| &it.key).collect();
     assert!(keys.len() == 60 && batches.last().unwrap().cursor.is_some());
 }
+
+#[test]
+fn forked_child_leaves_the_connections_of_a_runtime_alone() {
+    in_own_process("forked_child_leaves_the_connections_of_a_runtime_alone", || {
+        let dir = scratch();
+        let server = start(&dir, "1");
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let (options, handle) = (options(server.client), runtime.handle().clone());
+        let client = runtime
+            .block_on(annulus_client::Client::connect_on_runtime(
+                options,
+                Access::default(),
+                handle,
+            ))
+            .unwrap();
+        runtime.block_on(client.ping()).unwrap();
+        let opened = client.metrics().connections_opened;
+        let runtime = in_child(runtime, |runtime| {
+            drop(runtime);
+            block_on(client.ping()).unwrap();
+        });
+        runtime.block_on(client.ping()).unwrap();
+        assert_eq!(client.metrics().connections_opened, opened);
+    });
+}
+
+#[test]
+fn client_on_a_runtime_survives_a_lost_node_and_the_end_of_the_runtime() {
+    let dir = scratch();
+    let nodes = crate::support::nodes::Nodes::start(dir.path(), 3);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let options = options(nodes.client_address(1));
+    let connecting = annulus_client::Client::connect_on_runtime(
+        options,
+        Access::default(),
+        runtime.handle().clone(),
+    );
+    let keys =
+        runtime.block_on(async { connecting.await.unwrap().namespace("default").await.unwrap() });
+    // Together, these values fill the buffers of a socket.
+    let value = |number: u8| vec![number; usize::from(number) * 16_000];
+    let write = async |number: u8| keys.put(&[number], &value(number)).await.unwrap();
+    let check =
+        async |number: u8| assert!(keys.get(&[number]).await.unwrap() == Some(value(number)));
+    runtime.block_on(futures_util::future::join_all((0..60).map(write)));
+    runtime.block_on(futures_util::future::join_all((0..60).map(check)));
+    assert!(runtime.metrics().num_alive_tasks() >= 3, "each connection has a task");
+
+    nodes.kill_nine(1);
+    runtime.block_on(futures_util::future::join_all((0..60).map(check)));
+    drop(runtime);
+    (0..60).for_each(|number| block_on(check(number)));
+    block_on(keys.client().close());
+}

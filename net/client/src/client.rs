@@ -56,6 +56,8 @@ mod scan;
 mod slots;
 mod stream;
 mod target;
+#[cfg(feature = "tokio")]
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod threads;
@@ -75,7 +77,7 @@ use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll, Wake, Waker};
 use std::time::Duration;
 
-use annulus_model::Instant;
+use annulus_model::{Instant, OriginId};
 use annulus_wire::hello::Welcome;
 use annulus_wire::request::{Admin, Outgoing};
 use futures_channel::oneshot;
@@ -165,12 +167,37 @@ impl Client {
     /// [`Error::Unreachable`] when none answers in time, has a certificate that is accepted, and accepts the
     /// login.
     pub async fn connect_with(options: ClientOptions, access: Access) -> Result<Client> {
+        let client = Client::unconnected(options, access)?;
+        client.refresh().await?;
+        Ok(client)
+    }
+
+    /// As [`Client::connect_with`], but tasks of this Tokio runtime read and write the sockets. That saves a thread
+    /// switch for each request. Requires the feature `tokio`.
+    ///
+    /// While the runtime is blocked or not driven, no reply arrives, and the client suspects its nodes. Locks keep using
+    /// the client's own I/O thread. So does everything else after a fork, or after the runtime has shut down.
+    /// The runtime must have its I/O driver enabled.
+    ///
+    /// # Errors
+    /// As [`Client::connect_with`].
+    #[cfg(feature = "tokio")]
+    pub async fn connect_on_runtime(
+        options: ClientOptions,
+        access: Access,
+        runtime: tokio::runtime::Handle,
+    ) -> Result<Client> {
+        let client = Client::unconnected(options, access)?;
+        client.pool.executor.get_or_init(|| Box::new(tasks::Tasks::new(runtime)));
+        client.refresh().await?;
+        Ok(client)
+    }
+
+    fn unconnected(options: ClientOptions, access: Access) -> Result<Client> {
         let unreachable = |error: std::io::Error| Error::Unreachable { what: error.to_string() };
         let access = access.secured().map_err(unreachable)?;
         let pool = Pool::start(options.normalized(), access, slots::LIMIT_DEFAULT)?;
-        let client = Client { owner: Owner::new(Arc::clone(&pool)), pool, flush: Flush::Writer };
-        client.refresh().await?;
-        Ok(client)
+        Ok(Client { owner: Owner::new(Arc::clone(&pool)), pool, flush: Flush::Writer })
     }
 
     /// The same client for executors that block a thread on each future: the thread that polls an
@@ -277,6 +304,14 @@ impl Client {
     pub fn metrics(&self) -> ClientMetrics {
         let own = self.owner.pools().find(|pool| pool.process.is_current());
         own.map(Pool::metrics).unwrap_or_default()
+    }
+
+    /// The nodes that [`ClientMetrics::nodes_down`] counts.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn nodes_down(&self) -> Vec<OriginId> {
+        let own = self.owner.pools().find(|pool| pool.process.is_current());
+        own.map(Pool::nodes_down).unwrap_or_default()
     }
 
     /// Sends a ping and returns the round-trip time. Requests without a key go to the node that has supplied the

@@ -380,7 +380,7 @@ impl Pool {
                 pool.doubt_login();
             }
         });
-        let link = Link::new(opened, &self.workers.reactor, &self.timer, on_old_map, on_denied);
+        let link = Link::new(opened, self.registration(), &self.timer, on_old_map, on_denied);
         state.rejections.is_in_doubt = false;
         let mut unused = state.slots.take_link_if(to, |old| old.login_number < link.login_number);
         state.slots.insert(to, Arc::new(link), now);

@@ -29,7 +29,7 @@ use futures_channel::oneshot;
 use super::features::LateFeatures;
 use super::fork::Process;
 use super::handshake::Opened;
-use super::reactor::{Next, Reactor, Readiness, Registration, Served};
+use super::reactor::{Next, Readiness, Registration, Served};
 use super::slots::Pooled;
 use super::stream::{Input, Output, ReadBuffer, Stream};
 use super::threads::{contain_panic, lock};
@@ -103,7 +103,7 @@ struct Shared {
     late_features: LateFeatures,
     /// Since when the socket has accepted nothing.
     full_since: AtomicU64,
-    registration: Registration,
+    registration: Box<dyn Registration>,
     clock: Clock,
     /// The node at the other end.
     node: OriginId,
@@ -399,7 +399,7 @@ impl Link {
     /// Hands a new connection to the I/O thread.
     pub(super) fn new(
         opened: Opened,
-        reactor: &Reactor,
+        registration: Box<dyn Registration>,
         timer: &Timer,
         on_old_map: OnOldMap,
         on_denied: OnDenied,
@@ -427,7 +427,7 @@ impl Link {
             }),
             output: Mutex::default(),
             full_since: AtomicU64::new(NOT_FULL),
-            registration: reactor.registration(),
+            registration,
             clock: timer.clock,
             node: welcome.node,
             on_old_map,

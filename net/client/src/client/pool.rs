@@ -36,6 +36,7 @@ use super::map::{MapRequest, Routes};
 use super::metrics::{ClientMetrics, Counters};
 use super::nodes::Watched;
 use super::order::KeyOrder;
+use super::reactor::{Executor, Registration};
 use super::slots::{LIMIT_MIN, Slots};
 use super::threads::lock;
 use super::timer::Timer;
@@ -53,6 +54,8 @@ pub(crate) struct Pool {
     pub(super) counters: Arc<Counters>,
     pub(crate) timer: Timer,
     pub(super) workers: Arc<Workers>,
+    /// Takes the place of the I/O thread. It is set before the first connection, or never.
+    pub(super) executor: OnceLock<Box<dyn Executor>>,
     /// The process in which its threads run.
     pub(super) process: Process,
     /// The cluster of the first connection. Outside `state`, because a forked process reads it.
@@ -193,6 +196,7 @@ impl Pool {
             options,
             timer: workers.timer.clone(),
             workers,
+            executor: OnceLock::new(),
             process: Process::current(),
             cluster: OnceLock::new(),
             connections_max: AtomicUsize::new(connections_max),
@@ -252,14 +256,20 @@ impl Pool {
 
     pub(super) fn metrics(&self) -> ClientMetrics {
         let of_locks = self.existing_lock_client().map_or(0, |it| it.pool.metrics().connections);
+        let connections = self.lock().slots.links().count() + of_locks;
+        ClientMetrics { connections, nodes_down: self.nodes_down().len(), ..self.counters.read() }
+    }
+
+    pub(super) fn nodes_down(&self) -> Vec<OriginId> {
         let (now, mut state) = (self.timer.clock.now(), self.lock());
-        let node_states = state.watched.values_mut().map(|it| it.health.node_state(now));
-        let nodes_down = node_states.filter(|it| *it == NodeState::Silent).count();
-        ClientMetrics {
-            connections: state.slots.links().count() + of_locks,
-            nodes_down,
-            ..self.counters.read()
-        }
+        let states = state.watched.iter_mut().map(|(node, it)| (*node, it.health.node_state(now)));
+        states.filter(|(_, it)| *it == NodeState::Silent).map(|(node, _)| node).collect()
+    }
+
+    /// Chooses what serves a new connection.
+    pub(super) fn registration(&self) -> Box<dyn Registration> {
+        let on_executor = self.executor.get().and_then(|it| it.registration());
+        on_executor.unwrap_or_else(|| self.workers.reactor.registration())
     }
 
     /// The cluster that every connection must belong to; 0 accepts any.

@@ -7,7 +7,7 @@
 
 use std::io;
 use std::net::TcpStream;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::{AssertUnwindSafe, RefUnwindSafe, UnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -27,6 +27,21 @@ pub(super) trait Served: Send + Sync {
 
     /// Ends the connection and its requests.
     fn lose(&self);
+}
+
+/// The means by which one connection reaches what serves it.
+pub(super) trait Registration: Send + Sync + RefUnwindSafe + UnwindSafe {
+    /// Hands the connection over, until it returns [`Next::Never`].
+    fn add(&self, connection: Arc<dyn Served>);
+
+    /// Has the connection served soon.
+    fn notify(&self);
+}
+
+/// Serves connections in place of the I/O thread.
+pub(super) trait Executor: Send + Sync + RefUnwindSafe + UnwindSafe {
+    /// `None` if it cannot serve a connection.
+    fn registration(&self) -> Option<Box<dyn Registration>>;
 }
 
 /// What a socket can do without blocking, as far as is known.
@@ -52,8 +67,7 @@ pub(super) struct Reactor {
     next_id: AtomicUsize,
 }
 
-/// The means by which one connection reaches the I/O thread.
-pub(super) struct Registration {
+struct OnThread {
     mailbox: Arc<Mailbox<Message>>,
     id: usize,
 }
@@ -77,9 +91,9 @@ impl Reactor {
         Ok(reactor)
     }
 
-    pub(super) fn registration(&self) -> Registration {
+    pub(super) fn registration(&self) -> Box<dyn Registration> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        Registration { mailbox: Arc::clone(&self.mailbox), id }
+        Box::new(OnThread { mailbox: Arc::clone(&self.mailbox), id })
     }
 }
 
@@ -89,16 +103,14 @@ impl Drop for Reactor {
     }
 }
 
-impl Registration {
-    /// Hands the connection to the thread, which keeps it until it returns [`Next::Never`].
-    pub(super) fn add(&self, connection: Arc<dyn Served>) {
+impl Registration for OnThread {
+    fn add(&self, connection: Arc<dyn Served>) {
         if !self.mailbox.post(Message::Add(self.id, Arc::clone(&connection))) {
             connection.lose();
         }
     }
 
-    /// Makes the thread serve the connection.
-    pub(super) fn notify(&self) {
+    fn notify(&self) {
         // A thread that has ended has also ended its connections.
         self.mailbox.post(Message::Serve(self.id));
     }

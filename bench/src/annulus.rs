@@ -5,12 +5,15 @@
 //! the newest first once the oldest has waited for half of its time. A request that waits beyond its deadline
 //! is never sent.
 //!
+//! A linearizable write carries an idempotency key. After `OLD_ID`, it is sent again without one.
+//!
 //! With conditional writes, each completed read becomes the condition of one later write of its key.
 //!
 //! A request carries the time until its deadline. Later replies are still returned: the load loop decides how
 //! to count them.
 
 pub(crate) mod batches;
+mod writers;
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write as _};
@@ -23,8 +26,10 @@ use annulus_engine::model::items::item_key;
 use annulus_engine::model::{Instant, NamespaceId, OriginId, Token, TokenRange};
 use annulus_net::client::{Login, Tls};
 use annulus_net::client_connection::{ClientConnection, Event};
+use annulus_net::wire::fields::OnceId;
 use annulus_net::wire::hello::{
-    ANY_SHARD, FEATURE_ITEMS, FEATURE_NO_CONTEXT, Hello, Replica, Welcome,
+    ANY_SHARD, FEATURE_ITEMS, FEATURE_NO_CONTEXT, FEATURE_ONCE, Hello, Limits, Mode, Replica,
+    Welcome,
 };
 use annulus_net::wire::range::Selection;
 use annulus_net::wire::request::Outgoing;
@@ -34,6 +39,7 @@ use annulus_net::wire::{
     Class, Condition, Delete, Get, Level, Operation, OperationFlags, Put, Status, Ttl, WriteOptions,
 };
 
+use self::writers::Writers;
 use crate::items::ItemLayout;
 use crate::target::{Reply, Target, Write};
 
@@ -66,6 +72,8 @@ pub struct Plan {
     items: Option<ItemLayout>,
     /// The credential in HELLO; empty without a login.
     credential: Arc<[u8]>,
+    /// Set for a linearizable namespace.
+    writers: Option<Arc<Writers>>,
     /// Number of nodes in the cluster.
     pub(crate) node_count: usize,
 }
@@ -173,7 +181,7 @@ fn hello(shard: u32, credential: &[u8]) -> Hello<'_> {
         shard,
         name: "annulus-bench",
         credential,
-        features: FEATURE_NO_CONTEXT | FEATURE_ITEMS,
+        features: FEATURE_NO_CONTEXT | FEATURE_ITEMS | FEATURE_ONCE,
         ..Hello::default()
     }
 }
@@ -223,6 +231,7 @@ impl Plan {
             lanes_per_shard: (route == Route::Shards).then_some(1),
             items: None,
             credential: CREDENTIAL.as_slice().into(),
+            writers: (namespace.mode == Mode::Linearizable).then(|| Arc::new(Writers::new())),
             node_count: welcome.nodes.len(),
         })
     }
@@ -284,6 +293,9 @@ impl Plan {
             lane,
             connection: None,
             welcome: None,
+            welcomed_at: None,
+            repeatable: AHashMap::new(),
+            spare: Vec::new(),
             requested: AHashMap::new(),
             reading: AHashMap::new(),
             conditions: VecDeque::new(),
@@ -312,9 +324,10 @@ impl Plan {
         value: &'a [u8],
         ttl: Ttl,
         condition: Condition,
+        once: Option<OnceId>,
     ) -> Operation<'a> {
         let options =
-            WriteOptions { level: self.write_level, condition, ..WriteOptions::default() };
+            WriteOptions { level: self.write_level, condition, once, ..WriteOptions::default() };
         Operation::Put(Put {
             token: UNSENT_TOKEN,
             namespace: self.namespace,
@@ -323,6 +336,12 @@ impl Plan {
             ttl,
             options,
         })
+    }
+
+    fn release(&self, once: Option<OnceId>) {
+        if let (Some(writers), Some(id)) = (&self.writers, once) {
+            writers.release(id);
+        }
     }
 
     fn lane_of(&self, key: &[u8]) -> u32 {
@@ -344,7 +363,7 @@ enum RequestKind {
     Scan,
 }
 
-/// A request that waits for the server's window.
+/// A request that waits for the server's window, or may have to be sent again.
 #[derive(Debug)]
 struct Held {
     id: u32,
@@ -355,6 +374,18 @@ struct Held {
     condition: Condition,
     since: Instant,
     deadline: Instant,
+    is_resent: bool,
+}
+
+impl Held {
+    /// Reuses the memory of `spare`.
+    fn of(request: &Request<'_>, since: Instant, spare: Option<Held>) -> Held {
+        let Request { id, requested, count, condition, deadline, is_resent, .. } = *request;
+        let (mut key, mut value) = spare.map(|it| (it.key, it.value)).unwrap_or_default();
+        request.key.clone_into(&mut key);
+        request.value.clone_into(&mut value);
+        Held { id, requested, key, value, count, condition, since, deadline, is_resent }
+    }
 }
 
 /// One connection.
@@ -364,6 +395,11 @@ pub struct Annulus {
     lane: u32,
     connection: Option<ClientConnection>,
     welcome: Option<Welcome>,
+    welcomed_at: Option<std::time::Instant>,
+    /// The writes in flight that have an idempotency key, by the connection's id.
+    repeatable: AHashMap<u32, (OnceId, Held)>,
+    /// Writes that have ended, for their memory.
+    spare: Vec<Held>,
     /// The caller's id and the operation, by the connection's id.
     requested: AHashMap<u32, (u32, RequestKind)>,
     /// For conditional writes: the key's token of each read in flight, by the connection's id.
@@ -384,6 +420,17 @@ impl Annulus {
         lanes_per_shard.map_or(ANY_SHARD, |count| self.lane / count)
     }
 
+    /// The idempotency key for a write of this key, if it needs one. Release it when the write has ended.
+    fn take_once(&self, key: &[u8]) -> Option<OnceId> {
+        let writers = self.plan.writers.as_ref()?;
+        let welcome = self.welcome.as_ref().filter(|it| it.features & FEATURE_ONCE != 0)?;
+        let elapsed_us = u64::try_from(self.welcomed_at?.elapsed().as_micros()).ok()?;
+        writers.take(
+            Token::of(self.plan.namespace, key, self.plan.hash_seed),
+            welcome.wall_us + elapsed_us,
+        )
+    }
+
     /// Sends, unless the window is full or the server has announced that it closes the connection.
     fn try_send(&mut self, held: &Request<'_>, out: &mut Vec<u8>) -> bool {
         let plan = &self.plan;
@@ -391,16 +438,18 @@ impl Annulus {
         let namespace = plan.namespace;
         let item_request = plan.items.map(|items| item_request(items, plan.read_level, held));
         let key = item_request.as_deref().unwrap_or(held.key);
+        let is_write = matches!(held.requested, RequestKind::Put(_) | RequestKind::Delete);
+        let once = (is_write && !held.is_resent).then(|| self.take_once(held.key)).flatten();
         let outgoing = match held.requested {
             RequestKind::Get => Outgoing::Operation(plan.get(key)),
             RequestKind::Put(ttl) => {
-                Outgoing::Operation(plan.put(key, held.value, ttl, held.condition))
+                Outgoing::Operation(plan.put(key, held.value, ttl, held.condition, once))
             }
             RequestKind::Delete => Outgoing::Operation(Operation::Delete(Delete {
                 token,
                 namespace,
                 key,
-                options: WriteOptions { level: plan.write_level, ..WriteOptions::default() },
+                options: WriteOptions { level: plan.write_level, once, ..WriteOptions::default() },
             })),
             RequestKind::Scan if let Some(items) = plan.items => Outgoing::Scan(Scan {
                 namespace,
@@ -424,8 +473,12 @@ impl Annulus {
         };
         let Some(connection) = &mut self.connection else { return false };
         let Ok(id) = connection.send(self.now, held.deadline, 0, &outgoing, out) else {
+            plan.release(once);
             return false;
         };
+        if let Some(once) = once {
+            self.repeatable.insert(id, (once, Held::of(held, self.now, self.spare.pop())));
+        }
         connection.fill_output(out, usize::MAX);
         self.requested.insert(id, (held.id, held.requested));
         if plan.conditional && held.requested == RequestKind::Get {
@@ -436,16 +489,7 @@ impl Annulus {
 
     fn send(&mut self, request: &Request<'_>, out: &mut Vec<u8>) {
         if !self.backlog.is_empty() || !self.try_send(request, out) {
-            self.backlog.push_back(Held {
-                id: request.id,
-                requested: request.requested,
-                key: request.key.to_vec(),
-                value: request.value.to_vec(),
-                count: request.count,
-                condition: request.condition,
-                since: self.now,
-                deadline: request.deadline,
-            });
+            self.backlog.push_back(Held::of(request, self.now, None));
         }
     }
 
@@ -461,7 +505,10 @@ impl Annulus {
             RequestKind::Put(_) => self.take_condition(key).unwrap_or(Condition::Always),
             _ => Condition::Always,
         };
-        self.send(&Request { id, requested, key, value, count: 0, condition, deadline }, out);
+        self.send(
+            &Request { id, requested, key, value, count: 0, condition, deadline, is_resent: false },
+            out,
+        );
     }
 
     /// The condition from the oldest completed read of the key.
@@ -492,6 +539,7 @@ impl Annulus {
                 count: held.count,
                 condition: held.condition,
                 deadline: held.deadline,
+                is_resent: held.is_resent,
             };
             if !self.try_send(&request, out) {
                 match newest_first {
@@ -526,6 +574,14 @@ struct Request<'a> {
     count: u32,
     condition: Condition,
     deadline: Instant,
+    /// The server has refused its idempotency key.
+    is_resent: bool,
+}
+
+impl Drop for Annulus {
+    fn drop(&mut self) {
+        self.repeatable.values().for_each(|(once, _)| self.plan.release(Some(*once)));
+    }
 }
 
 impl Target for Annulus {
@@ -539,19 +595,8 @@ impl Target for Annulus {
     }
 
     fn check_sizes(&self, key_size: usize, value_size: usize) -> Result<(), String> {
-        let Some(limits) = self.welcome.as_ref().map(|welcome| welcome.limits) else {
-            return Ok(());
-        };
-        let checks = [
-            ("keys", key_size, limits.key_size_max),
-            ("values", value_size, limits.value_size_max),
-        ];
-        match checks.into_iter().find(|(_, size, limit)| *size > *limit as usize) {
-            None => Ok(()),
-            Some((what, size, limit)) => {
-                Err(format!("{what} of {size} bytes exceed the server's limit of {limit}"))
-            }
-        }
+        let Some(welcome) = &self.welcome else { return Ok(()) };
+        check_limits(&welcome.limits, key_size, value_size).map_err(|error| error.to_string())
     }
 
     fn serves(&self, key: &[u8]) -> bool {
@@ -586,6 +631,7 @@ impl Target for Annulus {
                 count: 0,
                 condition,
                 deadline,
+                is_resent: false,
             },
             out,
         );
@@ -634,6 +680,7 @@ impl Target for Annulus {
                 count,
                 condition,
                 deadline,
+                is_resent: false,
             },
             out,
         );
@@ -648,7 +695,12 @@ impl Target for Annulus {
     ) -> Result<(), String> {
         let Annulus {
             connection: Some(connection),
+            plan,
             welcome,
+            welcomed_at,
+            repeatable,
+            spare,
+            backlog,
             requested,
             reading,
             conditions,
@@ -660,9 +712,16 @@ impl Target for Annulus {
         };
         let mut malformed = None;
         let mut visit = |event: Event<'_>| match event {
-            Event::Welcome(info) => *welcome = Some(info),
+            Event::Welcome(info) => (*welcome, *welcomed_at) = (Some(info), Some(now())),
             Event::Reply(reply) => {
                 let Some((id, requested)) = requested.remove(&reply.id) else { return };
+                if let Some((once, held)) = repeatable.remove(&reply.id) {
+                    plan.release(Some(once));
+                    if reply.status == Status::OLD_ID {
+                        return backlog.push_front(Held { is_resent: true, ..held });
+                    }
+                    spare.push(held);
+                }
                 if let Some(token) = reading.remove(&reply.id)
                     && let Some(condition) = if_unchanged(reply.status, reply.body)
                 {
@@ -673,6 +732,7 @@ impl Target for Annulus {
                 }
             }
             Event::TimedOut { id } => {
+                plan.release(repeatable.remove(&id).map(|(once, _)| once));
                 let Some((id, requested)) = requested.remove(&id) else { return };
                 done(id, unanswered(requested, "timed out"));
             }
@@ -687,6 +747,27 @@ impl Target for Annulus {
         self.send_backlog(out, done);
         Ok(())
     }
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "idempotency keys follow the server's clock; this is no shard"
+)]
+fn now() -> std::time::Instant {
+    std::time::Instant::now()
+}
+
+/// Whether a server accepts keys and values of this size.
+pub(crate) fn check_limits(limits: &Limits, key_size: usize, value_size: usize) -> io::Result<()> {
+    let checks =
+        [("keys", key_size, limits.key_size_max), ("values", value_size, limits.value_size_max)];
+    let Some((what, size, limit)) =
+        checks.into_iter().find(|(_, size, limit)| *size > *limit as usize)
+    else {
+        return Ok(());
+    };
+    let message = format!("{what} of {size} bytes exceed the server's limit of {limit}");
+    Err(io::Error::new(io::ErrorKind::InvalidInput, message))
 }
 
 /// The condition that a key is still as a read found it; `None` if the read failed.

@@ -17,6 +17,7 @@
 
 mod arrival;
 mod connection;
+pub(crate) mod driver;
 mod failover;
 mod source;
 mod values;
@@ -190,23 +191,33 @@ pub(crate) fn measure<T: Target>(
     // A preload must write every key, so it ends with a broken connection.
     let timeout = extras.failover.filter(|_| !load.sequential);
     let mut failover = timeout.map(|timeout| Failover::new(load, timeout, &mut connect));
+    Ok(record(load, extras, report, |source, report| {
+        drive(source, &mut connections, &mut poll, &mut failover, report, &mut version_log)
+            .inspect_err(|error| {
+                connections
+                    .iter_mut()
+                    .for_each(|it| source.abandon(it, error, report, &mut version_log));
+            })
+    }))
+}
+
+/// Measures `drive`, which sends the requests of the source until the run ends or fails.
+fn record(
+    load: &Load,
+    extras: &mut Extras,
+    report: &mut Report,
+    drive: impl FnOnce(&mut Source<'_>, &mut Report) -> io::Result<()>,
+) -> Delays {
     let mut source = Source::new(load, extras);
     report.begin(source.begin);
     let thread_time = ThreadTime::read();
-    if let Err(error) =
-        drive(&mut source, &mut connections, &mut poll, &mut failover, report, &mut version_log)
-    {
-        for connection in &mut connections {
-            source.abandon(connection, &error, report, &mut version_log);
-        }
-        report.lost = Some(error.to_string());
-    }
+    report.lost = drive(&mut source, report).err().map(|error| error.to_string());
     let end = now();
     report.end(end);
     source.delays.set_thread_time(thread_time, end - source.begin);
     report.overdue_at_end = source.overdue_at_end;
     source.expire_unsent(end, report);
-    Ok(source.delays)
+    source.delays
 }
 
 /// Connects, and waits until all connections are ready.

@@ -40,6 +40,9 @@ pub struct Run {
     /// Failed requests per second in each step; empty if none failed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     errors: Vec<f64>,
+    /// When nodes were lost and have returned, in seconds, each with its description.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    events: Vec<(f64, String)>,
 }
 
 impl Run {
@@ -80,6 +83,7 @@ impl Run {
             percentiles: there.map(|(name, it)| ((*name).to_owned(), by_percentile(it))).collect(),
             steps: steps.collect(),
             errors: errors.map(|errors| round(rate(errors.count))).collect(),
+            events: report.outages.events().map(|(at, what)| (round(at), what)).collect(),
         }
     }
 
@@ -241,6 +245,7 @@ fn latency_by_percentile(lines: Vec<plot::Line>) -> Plot<'static> {
         ],
         has_times: true,
         lines,
+        events: Vec::new(),
     }
 }
 
@@ -296,6 +301,11 @@ fn plots(runs: &[Run]) -> [Plot<'static>; 3] {
             }
         }
     }
+    let mut events = Vec::new();
+    for (number, run) in (1..).zip(runs) {
+        let which = if runs.len() > 1 { format!("{number}. ") } else { String::new() };
+        events.extend(run.events.iter().map(|(at, what)| (*at, format!("{which}{what}"))));
+    }
     [
         latency_by_percentile(percentiles),
         Plot {
@@ -305,6 +315,7 @@ fn plots(runs: &[Run]) -> [Plot<'static>; 3] {
             x_marks: &[],
             has_times: true,
             lines: latencies,
+            events: events.clone(),
         },
         Plot {
             title: "Throughput over time",
@@ -313,6 +324,7 @@ fn plots(runs: &[Run]) -> [Plot<'static>; 3] {
             x_marks: &[],
             has_times: false,
             lines: rates,
+            events,
         },
     ]
 }
@@ -390,6 +402,24 @@ mod tests {
         let page = render(&[run]);
         assert_eq!(page.matches("<rect class=\"gap\"").count(), 3);
         assert!(page.contains(">errors</span>") && !page.contains("NaN"));
+    }
+
+    #[test]
+    fn lost_node_is_marked_on_both_time_lines() {
+        let (mut report, begin) = (Report::default(), crate::run::now());
+        let at = |millis| begin + Duration::from_millis(millis);
+        report.begin(begin);
+        (0..2000).for_each(|it| report.done(Kind::Read, Duration::from_millis(1), at(it), true));
+        report.node_lost("<db>:1", &std::io::Error::other(""), at(500));
+        report.node_reached("<db>:1", at(1999));
+        report.end(at(2000));
+        let run = Run::new(&report, &report.summary("", ""), String::new(), String::new());
+        let page = render(&runs_of(&render(&[run])).unwrap());
+        assert_eq!(
+            ["lost", "returned"]
+                .map(|it| page.matches(&format!(">&lt;db&gt;:1 {it}</text>")).count()),
+            [2, 2]
+        );
     }
 
     #[test]

@@ -4,7 +4,7 @@ pub(crate) mod intervals;
 mod outages;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
@@ -310,12 +310,16 @@ impl Report {
         self.outages.error(self.since_begin(at).as_secs_f64());
     }
 
-    pub(crate) fn node_lost(&mut self, address: SocketAddr, error: &std::io::Error, at: Instant) {
-        self.outages.lost(address, error.to_string(), self.since_begin(at).as_secs_f64());
+    pub(crate) fn node_lost(&mut self, address: impl Display, error: &std::io::Error, at: Instant) {
+        self.outages.lost(
+            address.to_string(),
+            error.to_string(),
+            self.since_begin(at).as_secs_f64(),
+        );
     }
 
-    pub(crate) fn node_reached(&mut self, address: SocketAddr, at: Instant) {
-        self.outages.reached(address, self.since_begin(at).as_secs_f64());
+    pub(crate) fn node_reached(&mut self, address: impl Display, at: Instant) {
+        self.outages.reached(&address.to_string(), self.since_begin(at).as_secs_f64());
     }
 
     pub(crate) fn expired_count(&self) -> u64 {

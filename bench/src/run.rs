@@ -161,7 +161,7 @@ pub(crate) struct Measurement {
     /// Operations in each request, with `--batch`.
     #[serde(skip_serializing_if = "Option::is_none")]
     batch: Option<u16>,
-    /// Present with `--failover`.
+    /// Present with `--failover` or `--driver`.
     #[serde(skip_serializing_if = "Option::is_none")]
     failover: Option<Outages>,
     #[serde(flatten)]
@@ -288,7 +288,11 @@ impl Session<'_> {
             eprintln!("annulus-bench: --verify writes values of at least {VALUE_SIZE_MIN} bytes");
         }
         let timeline = Timeline::Bounded;
-        let nodes = if let Driven::Annulus(plan) = &driven { Some(plan.node_count) } else { None };
+        let nodes = match &driven {
+            Driven::Annulus(plan) => Some(plan.node_count),
+            Driven::Driver(driver) => Some(driver.node_count),
+            _ => None,
+        };
         let meter = Meter { pids: args.server_pid.clone(), admin, nodes, depth: loads[0].depth };
         let mut session =
             Session { command, name, driven, backend, meter, limits, loads, workers, timeline };
@@ -454,7 +458,8 @@ impl Session<'_> {
             unsent: report.unsent,
             expired: report.expired_count(),
             batch: self.command.batch,
-            failover: self.command.failover.map(|_| report.outages.clone()),
+            failover: (self.command.failover.is_some() || self.command.driver)
+                .then(|| report.outages.clone()),
             conflicts: (args.workload == Workload::Cas).then_some(report.conflicts),
             report,
             began,

@@ -754,6 +754,7 @@ const RELEASED_TEXT_ERRORS: &[(&str, &str)] = &[
     ("bench/src/etcd.rs", "receive"),
     ("bench/src/items.rs", "receive"),
     ("bench/src/keys.rs", "from_str"),
+    ("bench/src/load/driver/calls.rs", "receive"),
     ("bench/src/memcached.rs", "receive"),
     ("bench/src/page.rs", "runs_of"),
     ("bench/src/resp.rs", "receive"),

@@ -12,6 +12,7 @@ use ahash::AHashMap;
 use annulus_engine::model::Instant;
 use annulus_net::client_connection::Event;
 use annulus_net::wire::codec::Malformed;
+use annulus_net::wire::fields::OnceId;
 use annulus_net::wire::hello::FEATURE_NO_CONTEXT;
 use annulus_net::wire::request::Outgoing;
 use annulus_net::wire::response::decode_batch;
@@ -26,6 +27,8 @@ struct Entry {
     kind: RequestKind,
     key_size: usize,
     value_size: usize,
+    /// Its idempotency key.
+    once: Option<OnceId>,
 }
 
 #[derive(Debug, Default)]
@@ -56,6 +59,7 @@ impl Batches {
     }
 
     fn add(&mut self, id: u32, kind: RequestKind, key: &[u8], value: &[u8]) {
+        let once = (kind != RequestKind::Get).then(|| self.single.take_once(key)).flatten();
         let mut batch =
             self.unsent.pop_back_if(|last| last.entries.len() < self.size).unwrap_or_else(|| {
                 let mut batch = self.spare.pop().unwrap_or_default();
@@ -63,10 +67,17 @@ impl Batches {
                 batch.bytes.clear();
                 Batch { deadline: self.single.deadline, ..batch }
             });
-        batch.entries.push(Entry { id, kind, key_size: key.len(), value_size: value.len() });
+        batch.entries.push(Entry { id, kind, key_size: key.len(), value_size: value.len(), once });
         batch.bytes.extend_from_slice(key);
         batch.bytes.extend_from_slice(value);
         self.unsent.push_back(batch);
+    }
+}
+
+impl Drop for Batches {
+    fn drop(&mut self) {
+        let entries = self.unsent.iter().chain(self.sent.values()).flat_map(|it| &it.entries);
+        entries.for_each(|it| self.single.plan.release(it.once));
     }
 }
 
@@ -85,8 +96,14 @@ impl Target for Batches {
         let (count_max, bytes_max) =
             (welcome.limits.batch_count_max, welcome.limits.message_size_max);
         let (key, value) = (vec![0; key_size], vec![0; value_size]);
-        let largest =
-            self.single.plan.put(&key, &value, Duration::from_secs(1).into(), Condition::Always);
+        let once = self.single.plan.writers.as_ref().map(|_| OnceId { client: 1, number: 1 });
+        let largest = self.single.plan.put(
+            &key,
+            &value,
+            Duration::from_secs(1).into(),
+            Condition::Always,
+            once,
+        );
         if self.size > count_max as usize
             || batch::size(&vec![largest; self.size]) > bytes_max as usize
         {
@@ -144,7 +161,9 @@ impl Target for Batches {
                 let (value, rest) = rest.split_at(entry.value_size);
                 bytes = rest;
                 match entry.kind {
-                    RequestKind::Put(ttl) => plan.put(key, value, ttl, Condition::Always),
+                    RequestKind::Put(ttl) => {
+                        plan.put(key, value, ttl, Condition::Always, entry.once)
+                    }
                     _ if welcome.features & FEATURE_NO_CONTEXT == 0 => {
                         plan.get(key).for_any_receiver()
                     }
@@ -168,7 +187,8 @@ impl Target for Batches {
         out: &mut Vec<u8>,
         done: &mut dyn FnMut(u32, Reply<'_>),
     ) -> Result<(), String> {
-        let Annulus { connection: Some(connection), welcome: Some(_), now, .. } = &mut self.single
+        let Annulus { connection: Some(connection), welcome: Some(_), plan, now, .. } =
+            &mut self.single
         else {
             return self.single.receive(bytes, out, done);
         };
@@ -177,25 +197,33 @@ impl Target for Batches {
             if let Event::Reply(reply) = event
                 && let Some(batch) = self.sent.remove(&reply.id)
             {
+                batch.entries.iter().for_each(|it| plan.release(it.once));
+                let mut resent = Batch { deadline: batch.deadline, ..Batch::default() };
                 if outcome.is_ok() {
-                    outcome = answer_all(&batch.entries, reply.status, reply.body, done);
+                    outcome = answer_all(&batch, reply.status, reply.body, &mut resent, done);
+                }
+                if !resent.entries.is_empty() {
+                    self.unsent.push_front(resent);
                 }
                 self.spare.push(batch);
             }
         };
         connection.receive(bytes, &mut visit).map_err(|lost| lost.to_string())?;
         while let Some(late) = self.unsent.pop_front_if(|batch| batch.deadline <= *now) {
+            late.entries.iter().for_each(|it| plan.release(it.once));
             late.entries.iter().for_each(|it| done(it.id, Reply::NotStarted(UNSENT.to_owned())));
         }
         outcome.map_err(|error| error.to_string())
     }
 }
 
-/// Passes on the result of each operation in the reply to a batch.
+/// Passes on the result of each operation in the reply to a batch. Writes whose idempotency keys were refused are added
+/// to `resent` instead, without those keys.
 fn answer_all(
-    entries: &[Entry],
+    Batch { entries, bytes, .. }: &Batch,
     status: Status,
     body: &[u8],
+    resent: &mut Batch,
     done: &mut dyn FnMut(u32, Reply<'_>),
 ) -> Result<(), InvalidReply> {
     if status != Status::OK {
@@ -204,6 +232,13 @@ fn answer_all(
     Ok(decode_batch(body, &mut |result| {
         let entry =
             entries.get(result.index as usize).ok_or(Malformed("a batch has too many results"))?;
+        if result.status == Status::OLD_ID && entry.once.is_some() {
+            let size = |it: &Entry| it.key_size + it.value_size;
+            let start: usize = entries[..result.index as usize].iter().map(size).sum();
+            resent.bytes.extend_from_slice(&bytes[start..start + size(entry)]);
+            resent.entries.push(Entry { once: None, ..*entry });
+            return Ok(());
+        }
         let answered = answer(entry.id, entry.kind, result.status, result.body, done);
         answered.map_err(|_| Malformed("invalid result in a batch"))
     })?)

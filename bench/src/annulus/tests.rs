@@ -145,6 +145,43 @@ fn requests_complete_once_with_any_window_size() {
 }
 
 #[test]
+fn linearizable_write_has_an_idempotency_key_until_the_server_refuses_it() {
+    let mut info = server_info(8);
+    (info.welcome.features, info.welcome.namespaces[0].mode) = (FEATURE_ONCE, Mode::Linearizable);
+    let mut target = Plan::new(&info.welcome, &levels(), Route::Any).unwrap().connect(0);
+    let mut server = ServerConnection::new(BEGIN, &info, MemoryBudget::new(1 << 20));
+    let (mut out, mut sent, mut written) = (Vec::new(), Vec::new(), Vec::new());
+    let mut turns = |target: &mut Annulus, out: &mut Vec<u8>| {
+        while !out.is_empty() {
+            let (mut answers, bytes) = (Vec::new(), std::mem::take(out));
+            let mut handler = |replies: &mut Replies<'_>,
+                               arrival: annulus_net::server_connection::Arrival,
+                               request: Incoming<'_>| {
+                let Incoming::Put(put) = request else { panic!("only puts are sent") };
+                sent.push((put.value.to_vec()[0], put.options.once.is_some()));
+                match put.key == b"old" && put.options.once.is_some() {
+                    true => replies.failure(arrival.ticket, &Failure::new(Status::OLD_ID, "")),
+                    false => replies.written(arrival.ticket, &WriteInfo::default()),
+                }
+            };
+            server.receive(BEGIN, &bytes, &info, &mut answers, &mut handler).unwrap();
+            let mut done =
+                |id, reply: Reply<'_>| written.push((id, matches!(reply, Reply::Written)));
+            target.receive(&answers, out, &mut done).unwrap();
+        }
+    };
+    target.start(&mut out);
+    turns(&mut target, &mut out);
+    target.put(0, &Write { key: b"old", value: &[0] }, &mut out);
+    target.put(1, &Write { key: b"new", value: &[1] }, &mut out);
+    turns(&mut target, &mut out);
+    assert_eq!(
+        (sent, written),
+        (vec![(0, true), (1, true), (0, false)], vec![(1, true), (0, true)])
+    );
+}
+
+#[test]
 fn each_write_has_the_condition_of_its_own_read() {
     let (info, levels) = (server_info(1), Levels { conditional: true, ..levels() });
     let mut target = Plan::new(&info.welcome, &levels, Route::Any).unwrap().connect(0);
@@ -215,8 +252,9 @@ fn batches_are_full_and_wait_for_the_window() {
     }
     assert_eq!(batches, [(3, Vec::new()), (2, b"value".to_vec())]);
     assert_eq!(refused, [0, 1, 2, 3, 4]);
-    let single = Plan::new(&info.welcome, &levels(), Route::Any).unwrap().connect(0);
-    let too_many = batches::Batches::new(Annulus { welcome: Some(info.welcome), ..single }, 2_000);
+    let mut single = Plan::new(&info.welcome, &levels(), Route::Any).unwrap().connect(0);
+    single.welcome = Some(info.welcome);
+    let too_many = batches::Batches::new(single, 2_000);
     assert!(too_many.check_sizes(16, 1).unwrap_err().contains("batches of 2000"));
 }
 

@@ -92,11 +92,12 @@ pub(super) enum State {
     Closed,
 }
 
-pub(super) struct Connection<T> {
+/// `S` is `()` if the target has its own sockets.
+pub(super) struct Connection<T, S = TcpStream> {
     pub(super) state: State,
     /// Since when it has outstanding requests and no reply. Maintained only for a failover.
     pub(super) silent_since: Option<Instant>,
-    pub(super) stream: TcpStream,
+    pub(super) stream: S,
     pub(super) tls: Option<Encryption>,
     pub(super) target: T,
     pub(super) out: Vec<u8>,
@@ -112,19 +113,8 @@ pub(super) struct Connection<T> {
 impl<T: Target> Connection<T> {
     /// Begins the handshake of the protocol.
     pub(super) fn start(socket: Socket, target: T, depth: usize) -> io::Result<Connection<T>> {
-        let mut connection = Connection {
-            state: State::Open,
-            silent_since: None,
-            stream: socket.stream,
-            tls: socket.tls,
-            target,
-            out: Vec::new(),
-            out_sent: 0,
-            slots: vec![None; depth],
-            free: (0..u32::try_from(depth).expect("a depth fits 32 bits")).rev().collect(),
-            unsent: Vec::with_capacity(depth),
-            blocked: false,
-        };
+        let mut connection =
+            Connection { tls: socket.tls, ..Connection::new(socket.stream, target, depth) };
         connection.target.start(&mut connection.out);
         connection.flush()?;
         Ok(connection)
@@ -237,6 +227,24 @@ impl<T> Connection<T> {
             Token(index),
             Interest::READABLE | Interest::WRITABLE,
         )
+    }
+}
+
+impl<T, S> Connection<T, S> {
+    pub(super) fn new(stream: S, target: T, depth: usize) -> Connection<T, S> {
+        Connection {
+            state: State::Open,
+            silent_since: None,
+            stream,
+            tls: None,
+            target,
+            out: Vec::new(),
+            out_sent: 0,
+            slots: vec![None; depth],
+            free: (0..u32::try_from(depth).expect("a depth fits 32 bits")).rev().collect(),
+            unsent: Vec::with_capacity(depth),
+            blocked: false,
+        }
     }
 
     pub(super) fn has_outstanding(&self) -> bool {

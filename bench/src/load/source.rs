@@ -187,9 +187,9 @@ impl<'a> Source<'a> {
     }
 
     /// Counts the outstanding requests of a connection that ended with `error` as unsuccessful.
-    pub(super) fn abandon<T: Target>(
+    pub(super) fn abandon<T: Target, S>(
         &mut self,
-        connection: &mut Connection<T>,
+        connection: &mut Connection<T, S>,
         error: &io::Error,
         report: &mut Report,
         version_log: &mut Option<&mut VersionLog>,
@@ -262,9 +262,9 @@ impl<'a> Source<'a> {
     }
 
     /// Passes a connection the time and the deadline of a request that was due at `intended`.
-    pub(super) fn set_time<T: Target>(
+    pub(super) fn set_time<T: Target, S>(
         &self,
-        connection: &mut Connection<T>,
+        connection: &mut Connection<T, S>,
         time: Instant,
         intended: Instant,
     ) {
@@ -284,9 +284,9 @@ impl<'a> Source<'a> {
     }
 
     /// Sends all due requests for which connections have free slots.
-    pub(super) fn fill<T: Target>(
+    pub(super) fn fill<T: Target, S>(
         &mut self,
-        connections: &mut [Connection<T>],
+        connections: &mut [Connection<T, S>],
         ready: &mut VecDeque<usize>,
         report: &mut Report,
         version_log: &mut Option<&mut VersionLog>,
@@ -320,9 +320,9 @@ impl<'a> Source<'a> {
     }
 
     /// Sends one request; false if the keys of this connection's lane are all written.
-    fn send<T: Target>(
+    fn send<T: Target, S>(
         &mut self,
-        connection: &mut Connection<T>,
+        connection: &mut Connection<T, S>,
         intended: Instant,
         version_log: &mut Option<&mut VersionLog>,
     ) -> bool {
@@ -403,7 +403,7 @@ impl<'a> Source<'a> {
         None
     }
 
-    fn send_scan<T: Target>(&mut self, connection: &mut Connection<T>, intended: Instant) {
+    fn send_scan<T: Target, S>(&mut self, connection: &mut Connection<T, S>, intended: Instant) {
         let id = self.chooser.next(self.readable, &mut self.rng);
         let count = 1 + u32::try_from(self.rng.below(100)).expect("below 100");
         write_key(self.load.stripe.id(id), self.load.key_size, &mut self.key);
@@ -413,9 +413,9 @@ impl<'a> Source<'a> {
         }
     }
 
-    fn send_read<T: Target>(
+    fn send_read<T: Target, S>(
         &mut self,
-        connection: &mut Connection<T>,
+        connection: &mut Connection<T, S>,
         intended: Instant,
         write_after: bool,
         version_log: &Option<&mut VersionLog>,
@@ -442,9 +442,9 @@ impl<'a> Source<'a> {
         connection.target.get(request, &self.key, &mut connection.out);
     }
 
-    pub(super) fn send_write<T: Target>(
+    pub(super) fn send_write<T: Target, S>(
         &mut self,
-        connection: &mut Connection<T>,
+        connection: &mut Connection<T, S>,
         id: u64,
         intended: Instant,
         version_log: &mut Option<&mut VersionLog>,
@@ -484,7 +484,12 @@ impl<'a> Source<'a> {
     }
 
     /// Writes `self.value` to `self.key`.
-    fn put<T: Target>(&self, connection: &mut Connection<T>, request: u32, ttl: Option<Duration>) {
+    fn put<T: Target, S>(
+        &self,
+        connection: &mut Connection<T, S>,
+        request: u32,
+        ttl: Option<Duration>,
+    ) {
         let write = Write { key: &self.key, value: &self.value };
         match ttl {
             None => connection.target.put(request, &write, &mut connection.out),

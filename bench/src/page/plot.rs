@@ -11,6 +11,8 @@ const LEFT: f64 = 64.0;
 const RIGHT: f64 = 16.0;
 const TOP: f64 = 10.0;
 const BOTTOM: f64 = 44.0;
+/// The labels of events use this many rows, so that those of close events do not overlap.
+const EVENT_ROWS: u8 = 6;
 /// Colours of the lines, in order.
 pub(super) const COLOURS: [&str; 8] =
     ["#1b6ca8", "#d1495b", "#2e8b57", "#8d6a9f", "#c77f1a", "#4a4a4a", "#17a2b8", "#a0522d"];
@@ -31,6 +33,8 @@ pub(super) struct Plot<'a> {
     /// Whether the y axis has times in microseconds on a logarithmic scale; else it has numbers.
     pub(super) has_times: bool,
     pub(super) lines: Vec<Line>,
+    /// Positions on the x axis that get a vertical line, with their labels.
+    pub(super) events: Vec<(f64, String)>,
 }
 
 /// About five round numbers from 0 to `most`.
@@ -171,6 +175,17 @@ impl Plot<'_> {
             }
         }
         html.extend(shaded);
+        for (row, (x, label)) in (0..EVENT_ROWS).cycle().zip(&self.events) {
+            let (at, y) = (x_of(x.min(x_max)), TOP + 14.0 * f64::from(row + 1));
+            let (anchor, shift) = if *x < x_max / 2.0 { ("start", 4) } else { ("end", -4) };
+            let _ = write!(
+                html,
+                "<path d=\"M{at:.1} {TOP}V{}\" stroke=\"#222\" stroke-dasharray=\"4 3\"/>\
+                 <text x=\"{at:.1}\" dx=\"{shift}\" y=\"{y}\" text-anchor=\"{anchor}\">{}</text>",
+                HEIGHT - BOTTOM,
+                escape(label)
+            );
+        }
         html.push_str("</svg>");
         html
     }

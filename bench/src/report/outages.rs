@@ -1,8 +1,7 @@
-//! What a run with `--failover` reports: when nodes were lost, and how long the load was affected.
+//! What a run with `--failover` or `--driver` reports: when nodes were lost, and how long the load was affected.
 //!
 //! Invariant: all times count from the start of the run, and the number of listed losses is bounded.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -11,7 +10,7 @@ const LOSSES_MAX: usize = 100;
 
 #[derive(Clone, Debug, Serialize)]
 struct Loss {
-    address: SocketAddr,
+    address: String,
     reason: String,
     lost_seconds: f64,
     /// When the node accepted a connection again.
@@ -45,11 +44,11 @@ impl Outages {
             Some(self.last_error_seconds.map_or(seconds, |it| it.max(seconds)));
     }
 
-    pub(super) fn lost(&mut self, address: SocketAddr, reason: String, lost_seconds: f64) {
+    pub(super) fn lost(&mut self, address: String, reason: String, lost_seconds: f64) {
         self.add(Loss { address, reason, lost_seconds, back_seconds: None });
     }
 
-    pub(super) fn reached(&mut self, address: SocketAddr, seconds: f64) {
+    pub(super) fn reached(&mut self, address: &str, seconds: f64) {
         for loss in self.losses.iter_mut().filter(|loss| loss.address == address) {
             loss.back_seconds.get_or_insert(seconds);
         }
@@ -76,6 +75,14 @@ impl Outages {
         let errors = other.first_error_seconds.into_iter().chain(other.last_error_seconds);
         errors.for_each(|seconds| self.error(seconds));
         self.longest_pause_seconds = self.longest_pause_seconds.max(other.longest_pause_seconds);
+    }
+
+    /// The times at which nodes were lost and have returned, each with a short description.
+    pub(crate) fn events(&self) -> impl Iterator<Item = (f64, String)> {
+        self.losses.iter().flat_map(|Loss { address, lost_seconds, back_seconds, .. }| {
+            let back = back_seconds.map(|at| (at, format!("{address} returned")));
+            [(*lost_seconds, format!("{address} lost"))].into_iter().chain(back)
+        })
     }
 
     pub(crate) fn lines(&self) -> Vec<String> {

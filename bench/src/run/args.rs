@@ -200,6 +200,13 @@ pub(crate) struct RunCommand {
     /// long, such as 1s.
     #[arg(long, value_name = "TIMEOUT", value_parser = humantime::parse_duration)]
     pub(super) failover: Option<Duration>,
+    /// Send the load through the Rust driver, which routes, hedges and retries as in an application. Each thread has
+    /// one client, and --conns times --depth is the number of callers.
+    #[arg(long, conflicts_with_all = ["target", "failover", "batch", "group_items", "replica_aware"])]
+    pub(super) driver: bool,
+    /// Let the driver repeat puts in an lww namespace, so that they do not fail with a node.
+    #[arg(long, requires = "driver")]
+    pub(super) repeat_writes: bool,
     /// Write an HdrHistogram interval log to this file: one histogram of nanoseconds per second for each of the
     /// tags reads, writes and scans.
     #[arg(long, value_name = "FILE")]
@@ -269,6 +276,8 @@ impl From<&RunArgs> for RunCommand {
             reverse: false,
             wait_replicas: None,
             failover: None,
+            driver: false,
+            repeat_writes: false,
             hdr_log: None,
             progress: false,
             warmup: None,

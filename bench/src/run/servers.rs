@@ -18,6 +18,7 @@ use crate::annulus::{Levels, Plan, Route, discover_as, login};
 use crate::backend::Backend;
 use crate::items::ItemLayout;
 use crate::keys::write_key;
+use crate::load::driver::Driver;
 use crate::terminal::print_message;
 
 /// Most keys that are examined to find one for each shard or node.
@@ -27,6 +28,8 @@ const KEY_SAMPLES_MAX: u64 = 100_000;
 #[derive(Clone, Debug)]
 pub(super) enum Driven {
     Annulus(Plan),
+    /// Annulus, through its Rust driver.
+    Driver(Box<Driver>),
     Redis,
     SortedSets(ItemLayout),
     /// With the number of replicas that must confirm a write.
@@ -151,7 +154,10 @@ fn find_annulus(command: &RunCommand, login: Option<Login>) -> Result<Servers, F
         discover_as(addresses[index], by, &credential)
             .map_err(|error| Failed::of(&error, &args.addr[index]))
     };
-    let welcome = discover(0)?;
+    // The driver needs only one node that is up.
+    let others = if command.driver { 1..addresses.len() } else { 0..0 };
+    let welcome = discover(0)
+        .or_else(|error| others.into_iter().find_map(|it| discover(it).ok()).ok_or(error))?;
     let levels = Levels {
         namespace: args.ns.clone(),
         read: args.r.unwrap_or_default(),
@@ -159,7 +165,10 @@ fn find_annulus(command: &RunCommand, login: Option<Login>) -> Result<Servers, F
         conditional: args.workload == Workload::Cas,
     };
     let each = args.conns / threads(args);
-    let by_shard = args.shard_aware && addresses.len() == 1 && each >= welcome.shard_count as usize;
+    let by_shard = args.shard_aware
+        && !command.driver
+        && addresses.len() == 1
+        && each >= welcome.shard_count as usize;
     let (mut servers, mut have_equal_shards) = (Vec::new(), true);
     if args.replica_aware && each >= addresses.len() {
         for index in 0..addresses.len() {
@@ -196,8 +205,21 @@ fn find_annulus(command: &RunCommand, login: Option<Login>) -> Result<Servers, F
         plan.without_lanes()
     };
     let name = format!("annulus://{}", args.addr.join(","));
-    let backend = Some(Backend::ask(&args.addr, access));
-    Ok(Servers { name, addresses, tls, driven: Driven::Annulus(plan), backend })
+    let backend = Some(Backend::ask(&args.addr, access.clone()));
+    let driven = match command.driver {
+        false => Driven::Annulus(plan),
+        true => {
+            let (addresses, repeats_writes) = (args.addr.clone(), command.repeat_writes);
+            Driven::Driver(Box::new(Driver {
+                addresses,
+                access,
+                levels,
+                repeats_writes,
+                node_count: plan.node_count,
+            }))
+        }
+    };
+    Ok(Servers { name, addresses, tls, driven, backend })
 }
 
 /// Keys of the load, evenly spaced.

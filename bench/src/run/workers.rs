@@ -172,6 +172,7 @@ pub(super) fn run_all(
             Driven::Annulus(plan) => {
                 load::measure(load, extras, |i| plan.connect(i), &mut report, log)
             }
+            Driven::Driver(driver) => load::driver::measure(load, extras, driver, &mut report, log),
             Driven::Redis => load::measure(load, extras, |_| Resp::default(), &mut report, log),
             Driven::SortedSets(layout) => {
                 load::measure(load, extras, |_| SortedSets::new(*layout), &mut report, log)

@@ -50,10 +50,10 @@ impl Unacknowledged {
 impl Source<'_> {
     /// Sends the refused writes of a preload and then all due requests of the feed, as long as connections
     /// have free slots.
-    pub(super) fn replay<T: Target>(
+    pub(super) fn replay<T: Target, S>(
         &mut self,
         feed: &mut Feed,
-        connections: &mut [Connection<T>],
+        connections: &mut [Connection<T, S>],
         ready: &mut VecDeque<usize>,
         report: &mut Report,
         time: Instant,
@@ -106,10 +106,10 @@ impl Source<'_> {
     }
 
     /// Sends a request for `self.key`, or counts it as refused if the server would not accept it.
-    fn send_request<T: Target>(
+    fn send_request<T: Target, S>(
         &mut self,
         feed: &Feed,
-        connection: &mut Connection<T>,
+        connection: &mut Connection<T, S>,
         request: Request,
         intended: Instant,
         report: &mut Report,

@@ -70,14 +70,15 @@ build() {
     locked dependencies fill_once "$cache/$name" save_dependencies
 }
 
+# The directory is renamed last, so Cargo finds no file of an interrupted extraction.
 restore_dependencies() {
-    [ -e "$built" ] || [ ! -e "$1/.complete" ] || { mkdir -p "$built" && tar -C "$built" -xf "$1/debug.tar"; }
+    [ -e "$built" ] || [ ! -e "$1/.complete" ] ||
+        { mkdir -p "$built.partial" && tar -C "$built.partial" -xf "$1/debug.tar" && mv "$built.partial" "$built"; }
 }
 
-# The fingerprints come last, so Cargo trusts no file of an interrupted extraction.
 save_dependencies() (
     rm -rf "$cache"/dependencies-*/ && mkdir "$1" && cd "$built" &&
-        tar --format=posix --exclude='*annulus*' -cf "$1/debug.tar" build deps/lib* .fingerprint
+        tar --format=posix --exclude='*annulus*' -cf "$1/debug.tar" build
 )
 
 # Lists the released programs in ANNULUS_RELEASED, the oldest first, unless the caller has.

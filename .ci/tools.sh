@@ -60,7 +60,7 @@ digest() { sha256sum | cut -c 1-16; }
 # files. The environment is shared: install nothing else into it.
 python_env() {
     local name
-    need python3 || return
+    need_python || return
     name="python-$(python3 -c 'import sys; print(sys.version, sys.base_prefix)' | cat - "$1" | digest)" &&
         cached "$name" install_python_env "$1" &&
         PATH="$cache/$name/bin:$PATH"
@@ -88,10 +88,27 @@ need_from_conda() {
     conda_tool "$2"
 }
 
-# Puts Go 1.26 or later on PATH. The driver needs only 1.23, but staticcheck needs more.
+# Puts Python 3.15 or later on PATH.
+need_python() {
+    python3 -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null ||
+        need_from_conda "Python 3.15 or later" python=3.15
+}
+
+# Puts Java 25 or later on PATH, and Maven 3.10 or later. Maven then uses that Java.
+need_java() {
+    local version
+    version="$(javac -version 2>/dev/null | grep -oE '[0-9]+' | head -n 1)" || true
+    [ "${version:-0}" -ge 25 ] || need_from_conda "JDK 25 or later" openjdk=25 || return
+    JAVA_HOME="$(java -XshowSettings:properties -version 2>&1 | sed -n 's/^ *java.home = //p')"
+    export JAVA_HOME
+    [[ "$(mvn --version 2>/dev/null)" =~ Maven\ (3\.[1-9][0-9]|[4-9]) ]] || need_from_conda "Maven 3.10 or later" 'maven>=3.10' || return
+    PATH="$JAVA_HOME/bin:$PATH"
+}
+
+# Puts Go 1.27 or later on PATH.
 need_go() {
-    [[ "$(go list -f '{{context.ReleaseTags}}' unsafe 2>/dev/null)" = *go1.26* ]] ||
-        need_from_conda "Go 1.26 or later" go-nocgo=1.26
+    [[ "$(go list -f '{{context.ReleaseTags}}' unsafe 2>/dev/null)" = *go1.27* ]] ||
+        need_from_conda "Go 1.27 or later" go-nocgo=1.27
 }
 
 # Puts staticcheck on PATH. It cannot read the packages of a newer Go than the one that compiled it.

@@ -252,7 +252,6 @@ fn tip_for(error: &clap::Error, line: &[OsString]) -> Option<String> {
 }
 
 /// Runs a command line and returns the exit code of the process.
-#[must_use]
 pub fn run(line: impl IntoIterator<Item = OsString>) -> ExitCode {
     let line: Vec<OsString> = line.into_iter().collect();
     let parsed = help::parser().try_get_matches_from(&line).and_then(|matches| {

@@ -8,7 +8,8 @@ fn main() {
     let variable = |name| env::var(name).unwrap_or_default();
     // `PROFILE` does not distinguish a profile from the one that it inherits from.
     let out_dir = variable("OUT_DIR");
-    let directory = Path::new(&out_dir).ancestors().nth(3).and_then(Path::file_name);
+    let builds = Path::new(&out_dir).ancestors().find(|it| it.ends_with("build"));
+    let directory = builds.and_then(Path::parent).and_then(Path::file_name);
     let profile = match directory.and_then(|name| name.to_str()) {
         Some("debug") | None => "dev",
         Some(name) => name,

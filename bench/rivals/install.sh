@@ -7,7 +7,7 @@ usage() {
 usage: bench/rivals/install.sh DIR [cassandra] [etcd]
 
 Installs both systems, or the named one, under DIR. annulus-bench measures them once DIR/bin is in PATH.
-Requires Go 1.26 or later. Cassandra also requires Maven, and Java 17 in JAVA_HOME or PATH.
+Requires Go 1.27 or later. Cassandra also requires Maven, and Java 17 in JAVA_HOME or PATH.
 USAGE
 }
 

@@ -302,12 +302,10 @@ pub(crate) mod tests {
 
     pub(super) const BACKENDS: [IoBackend; 2] = [IoBackend::Uring, IoBackend::Threads];
 
-    /// A directory in `target/tmp`, because the usual temporary directory may be in memory.
+    /// A directory beside the test program, because the usual temporary directory may be in memory.
     pub(crate) fn directory_on_disk() -> tempfile::TempDir {
         let program = std::env::current_exe().unwrap();
-        let parent = program.ancestors().nth(3).unwrap().join("tmp");
-        std::fs::create_dir_all(&parent).unwrap();
-        tempfile::tempdir_in(parent).unwrap()
+        tempfile::tempdir_in(program.parent().unwrap()).unwrap()
     }
 
     #[test]

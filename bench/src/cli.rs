@@ -65,14 +65,12 @@ pub fn definition() -> clap::Command {
 }
 
 /// Runs the program and returns its exit code.
-#[must_use]
 pub fn main() -> ExitCode {
     main_with_version(env!("CARGO_PKG_VERSION").to_owned())
 }
 
 /// Like [`main`], with the text that `--version` prints after the program's name.
 #[doc(hidden)]
-#[must_use]
 pub fn main_with_version(version: String) -> ExitCode {
     let matches = Cli::command().version(version).try_get_matches().inspect(warn_of_months);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {

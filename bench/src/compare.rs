@@ -134,7 +134,6 @@ struct ExtraArgs {
 }
 
 /// Measures, prints the result and returns the exit code.
-#[must_use]
 pub fn main(args: &CompareArgs) -> ExitCode {
     execute(&CompareCommand { base: args.clone(), extra: ExtraArgs::default() })
 }

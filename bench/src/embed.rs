@@ -578,7 +578,6 @@ fn to_json(line: &impl Serialize) -> String {
 }
 
 /// Measures one phase and prints its result.
-#[must_use]
 pub fn main(args: &EmbedArgs) -> ExitCode {
     let args = args.clone();
     let thread = ThreadOptions { core: args.core, name: "embed".into(), ..Default::default() };

@@ -101,7 +101,6 @@ impl Failed {
 }
 
 /// Measures, prints the result and returns the exit code.
-#[must_use]
 pub fn main(args: &RunArgs) -> ExitCode {
     execute(&args.into())
 }

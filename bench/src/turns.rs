@@ -362,7 +362,6 @@ async fn measure(ring: &Ring, runtime: &ShardRuntime, dir: &Path, size: usize, c
 }
 
 /// Measures each size, and prints one line for each.
-#[must_use]
 pub fn main(args: &TurnsArgs) -> ExitCode {
     for &size in &args.sizes {
         let dir = args.dir.join(format!("turns-{size}"));

@@ -7,7 +7,8 @@ annulus=$(realpath "$1")
 cd "$(dirname "$0")"
 # shellcheck source=.ci/tools.sh
 source ../../.ci/tools.sh
-need javac:default-jdk-headless mvn:maven checkstyle
+need_java
+need checkstyle
 work=$(mktemp -d)
 trap 'jobs -p | xargs -r kill -KILL; wait 2>/dev/null; rm -rf "$work"' EXIT
 unset "${!ANNULUS_@}"

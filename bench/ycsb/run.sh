@@ -6,7 +6,7 @@ usage() {
 usage: bench/ycsb/run.sh ADDRESSES a|b|c|d|e|f [load|run] [YCSB OPTION...]
 
 Loads the records and runs the workload, or does only the named phase. Exits with 1 if any operation fails.
-ADDRESSES is a comma-separated list or a login. Requires JDK 17 or later and Maven. JAVA_OPTS is passed to the JVM.
+ADDRESSES is a comma-separated list or a login. Requires JDK 25 or later and Maven. JAVA_OPTS is passed to the JVM.
 
   -threads N                    callers, which share one client (16)
   -target N                     operations per second, except while loading (unlimited)
@@ -30,7 +30,7 @@ build() {
     mapfile -t sources < <(find "$here/src" "$here/../../net/java/src/main/java/annulus" -name '*.java')
     if [ ! -e "$target/compiled" ] || [ -n "$(find "${sources[@]}" -newer "$target/compiled")" ]; then
         rm -rf "$target/classes" "$target/compiled"
-        javac -J-XX:TieredStopAtLevel=1 --release 17 -encoding UTF-8 -cp "$target/dependency/*" -d "$target/classes" \
+        javac -J-XX:TieredStopAtLevel=1 --release 25 -encoding UTF-8 -cp "$target/dependency/*" -d "$target/classes" \
             "${sources[@]}"
         touch "$target/compiled"
     fi

@@ -649,7 +649,7 @@ pub fn decode_warm_list(bytes: &[u8]) -> Option<Vec<(TableId, u64)>> {
         return None;
     }
     let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
-    let entries = entries[..len].chunks_exact(16);
+    let entries = entries[..len].as_chunks::<16>().0.iter();
     Some(entries.map(|entry| (TableId(number(&entry[..8])), number(&entry[8..]))).collect())
 }
 

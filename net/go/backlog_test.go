@@ -1,5 +1,3 @@
-//go:build go1.25
-
 // The order of the calls that wait for a window. Their timeout is 1 s, and the node answers 100 per second.
 
 package annulus_test

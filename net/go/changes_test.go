@@ -1,5 +1,3 @@
-//go:build go1.25
-
 // The retries, flags and expiry checks of feeds, in virtual time.
 
 package annulus_test

@@ -431,9 +431,7 @@ func testPauseAndKill(t *testing.T, n *nodes) {
 	defer callers.Wait()
 	defer stop.Store(true)
 	for caller := range 2 * len(applied) {
-		callers.Add(1)
-		go func() {
-			defer callers.Done()
+		callers.Go(func() {
 			for key := caller % len(applied); !stop.Load(); {
 				if _, err := ns.Update(ctx, fmt.Sprint(key), appendDot); err == nil {
 					applied[key].Add(1)
@@ -444,7 +442,7 @@ func testPauseAndKill(t *testing.T, n *nodes) {
 					return
 				}
 			}
-		}()
+		})
 	}
 	awaitProgress := func(what string) {
 		for key := range applied {

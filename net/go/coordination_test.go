@@ -1,5 +1,3 @@
-//go:build go1.25
-
 // The timing of watches, locks and updates. The conformance kit checks their messages.
 
 package annulus_test

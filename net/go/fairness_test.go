@@ -1,5 +1,3 @@
-//go:build go1.25
-
 // How the callers of one client share a connection.
 
 package annulus_test

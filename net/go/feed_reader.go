@@ -76,11 +76,9 @@ func (r *feedReader) close() {
 
 // spawn starts a goroutine for which close waits.
 func (r *feedReader) spawn(task func()) {
-	r.tasks.Add(1)
-	go func() {
-		defer r.tasks.Done()
+	r.tasks.Go(func() {
 		task()
-	}()
+	})
 }
 
 // next returns the records of the next reply.

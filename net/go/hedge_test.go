@@ -1,5 +1,3 @@
-//go:build go1.25
-
 // The races between the attempts of a call, and what an application sees while one node fails.
 
 package annulus_test

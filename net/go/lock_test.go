@@ -1,5 +1,3 @@
-//go:build go1.25
-
 // Locks that are abandoned, delayed or closed, and the requests of the feature COORDINATION.
 
 package annulus_test

@@ -23,15 +23,13 @@ func testLockQueue(t *testing.T, n *nodes) {
 	for i := range count {
 		client := n.connect(t, n.login, annulus.Config{})
 		own := must(client.Namespace(ctx, "queue"))
-		waiters.Add(1)
-		go func() {
-			defer waiters.Done()
+		waiters.Go(func() {
 			defer client.Close() // This releases the lock.
 			must(own.Lock(ctx, "k", annulus.TTL(time.Hour)))
 			order <- i
 			// A read, a turn and a write, and on a slow host a few repetitions.
 			equal(t, client.Metrics().Answered <= 6, true)
-		}()
+		})
 		eventually(t, "the waiter has read the key", func() bool { return client.Metrics().Answered > 0 })
 	}
 	is(t, holder.Unlock(), nil)

@@ -307,13 +307,11 @@ func TestBudgetEndsRetries(t *testing.T) {
 	_, ns := m.connect(t)
 	var calls sync.WaitGroup
 	for range 5 {
-		calls.Add(1)
-		go func() {
-			defer calls.Done()
+		calls.Go(func() {
 			err := errorOf(ns.Get(ctx, "k"))
 			is(t, err, annulus.ErrNotStarted, annulus.StatusBusy)
 			equal(t, strings.HasSuffix(err.Error(), "retry budget is empty"), true)
-		}()
+		})
 	}
 	calls.Wait()
 	// On a slow host, each call can have two free retries.

@@ -72,9 +72,7 @@ func (p *writerPool) claim(keyHash, wallUs, fence uint64) writer {
 
 func randomBytes(size int) []byte {
 	random := make([]byte, size)
-	if _, err := rand.Read(random); err != nil {
-		panic(err) // As rand.Read itself does from Go 1.24 on.
-	}
+	rand.Read(random)
 	return random
 }
 

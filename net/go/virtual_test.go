@@ -1,5 +1,3 @@
-//go:build go1.25
-
 // Mock nodes with the feature HEDGE that run in virtual time, so that tests can check delays exactly on any host.
 
 package annulus_test

@@ -1,7 +1,7 @@
 #!/bin/bash
 # Usage: net/java/check.sh [--build] ANNULUS_PROGRAM OUTPUT_DIRECTORY
 #
-# Lints the Java driver, builds it with Maven, tests it on Java 17 and 25, and runs the examples of the manual.
+# Lints the Java driver, builds it with Maven, tests it, and runs the examples of the manual.
 # Leaves annulus.jar and the conformance kit's test program, driver-java, in OUTPUT_DIRECTORY. With --build, only builds
 # those files.
 set -euo pipefail
@@ -26,23 +26,6 @@ trap '[ -z "$node" ] || { kill -KILL "$node"; wait "$node"; } 2>/dev/null || tru
 
 quick=(-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:-UsePerfData)
 
-# installed_jdk VERSION: prints the directory of the system's JDK with this major version.
-installed_jdk() {
-    local home
-    for home in /usr/lib/jvm/*; do
-        [ -x "$home/bin/javac" ] && grep -qs "^JAVA_VERSION=\"$1[.\"]" "$home/release" && echo "$home" && return
-    done
-    return 1
-}
-
-# jdk VERSION: the same, but installs a missing JDK. Each Debian release packages only one or two versions.
-jdk() {
-    installed_jdk "$1" ||
-        { conda_tool "openjdk=$1" && realpath "$(dirname "$(command -v javac)")/../lib/jvm"; } ||
-        { need "none:openjdk-$1-jdk-headless" && installed_jdk "$1"; } ||
-        { echo "cannot test the Java driver: install JDK $1 in /usr/lib/jvm, or micromamba" >&2 && return 1; }
-}
-
 # With a repository of its own, so that `install` does not replace the user's copy of the driver.
 maven() {
     MAVEN_OPTS="${MAVEN_OPTS:-} ${quick[*]}" mvn --batch-mode --no-transfer-progress -P lint -DfailIfNoTests \
@@ -57,18 +40,13 @@ run_tests() {
 }
 
 check() {
-    echo "== lint, build and test on Java 17"
+    echo "== lint, build and test"
     need checkstyle
     JAVA_ARGS="${quick[*]}" checkstyle -c checkstyle.xml src examples
     rm -rf target
     # As in the manual, without a server, which only the cluster tests need.
     ANNULUS_BIN='' maven install
     run_tests -Dtest='*ClusterTest'
-
-    echo "== test on Java 25"
-    newest=$(jdk 25)
-    rm -r target/surefire-reports
-    JAVA_HOME=$newest run_tests
 }
 
 build() {
@@ -77,9 +55,7 @@ build() {
     jar "${quick[@]/#/-J}" --create --file "$out/driver-java.jar" -C target/test-classes annulus/conformance
 }
 
-need mvn:maven
-JAVA_HOME=$(jdk 17)
-export JAVA_HOME PATH=$JAVA_HOME/bin:$PATH
+need_java
 # Concurrent runs share the repository and the directory `target`.
 locked maven build
 

@@ -6,17 +6,12 @@ use std::sync::atomic::AtomicBool;
 
 use annulus_conformance::{Commands, Options, Verdict, run};
 
-/// Built with the tests, in the directory beside theirs.
+/// Cargo builds the examples with the tests, in a directory above theirs.
 fn example(name: &str) -> PathBuf {
     let own = std::env::current_exe().expect("it runs");
-    let path =
-        own.parent().and_then(Path::parent).expect("target/debug/deps").join("examples").join(name);
-    assert!(
-        path.exists(),
-        "{}: build it by `cargo build -p annulus-net --examples`",
-        path.display()
-    );
-    path
+    let found = own.ancestors().map(|it| it.join("examples").join(name)).find(|it| it.exists());
+    found
+        .unwrap_or_else(|| panic!("{name} is missing: run `cargo build -p annulus-net --examples`"))
 }
 
 fn lines(driver: &Path) -> (bool, Vec<String>) {

@@ -36,9 +36,7 @@ pub(super) fn run(arguments: ChangesArguments) -> Outcome {
                 continue;
             }
             Err(error) => Err(failure_of(error)),
-            Ok(batch) => {
-                text_of(&batch, clock.now(), Some(clock.now()).filter(|_| !arguments.expiry))
-            }
+            Ok(batch) => text_of(&batch, clock.now(), (!arguments.expiry).then_some(clock.now())),
         };
         match text {
             Ok(text) => printed = write(&mut output, &text),

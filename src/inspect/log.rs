@@ -184,7 +184,7 @@ impl Segment {
         let mut at = offset + BATCH_ALIGNMENT_MIN as u64;
         while at < self.len {
             let bytes = now(self.file.read_at(at, READ_SIZE))?;
-            for (index, sector) in bytes.chunks_exact(BATCH_ALIGNMENT_MIN).enumerate() {
+            for (index, sector) in bytes.as_chunks::<BATCH_ALIGNMENT_MIN>().0.iter().enumerate() {
                 if sector[4..8] != BATCH_MAGIC.to_le_bytes() {
                     continue;
                 }

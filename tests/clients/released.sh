@@ -4,7 +4,7 @@
 
 APIDIFF=golang.org/x/exp/cmd/apidiff@v0.0.0-20261211212107-2c960c75c82f
 JAPICMP=com.github.siom79.japicmp:japicmp:0.23.1:jar:jar-with-dependencies
-JUNIT=org.junit.platform:junit-platform-console-standalone:1.9.2
+JUNIT=org.junit.platform:junit-platform-console-standalone:6.1.3
 GO_MODULE=annulus.invalid/annulus
 
 # each_release DRIVER FUNCTION: runs the function in a new copy of each release with that driver, and sets `driver` and
@@ -140,13 +140,13 @@ download_jar() {
 
 # build_jar CHECKOUT JAR
 build_jar() {
-    find "$1/net/java/src/main/java" -name '*.java' -exec javac --release 17 -encoding UTF-8 -d "$2.classes" {} +
+    find "$1/net/java/src/main/java" -name '*.java' -exec javac --release 25 -encoding UTF-8 -d "$2.classes" {} +
     jar --create --file "$2" -C "$2.classes" .
 }
 
 # Sets `jar` to today's driver.
 use_java() {
-    need mvn:maven javac:default-jdk-headless
+    need_java
     jar=$PWD/today.jar
     build_jar "$root" "$jar"
 }
@@ -165,7 +165,7 @@ java_tests_and_examples() {
     cp {"$root/net/java",.}/src/test/java/annulus/internal/Vectors.java
     find src/test/java -name '*.java' -exec javac -encoding UTF-8 -proc:none -cp "$junit:$jar" -d classes {} +
     ANNULUS_BIN=$annulus timeout 900 "${java[@]}" -ea -Xmx256m -cp "$junit:$jar:classes" \
-        org.junit.platform.console.ConsoleLauncher --scan-classpath classes --fail-if-no-tests --disable-banner \
+        org.junit.platform.console.ConsoleLauncher execute --scan-classpath classes --fail-if-no-tests --disable-banner \
         --disable-ansi-colors --details summary | tee log
     if grep -E '[1-9][0-9]* (tests|containers) (skipped|aborted)' log; then exit 1; fi
 
@@ -214,15 +214,12 @@ suite_released-rust() { each_release rust rust_tests_and_examples; }
 
 # compile_rust ARGUMENT...: compiles with the libraries of today's build, as if Cargo did.
 compile_rust() {
-    local crate libraries=() source=$PWD
-    for crate in annulus_{client,engine,net} futures_util libc serde_json tempfile tokio; do
-        # shellcheck disable=SC2012
-        libraries+=(--extern "$crate=$(ls -t "$built/deps/lib$crate"-*.rlib | head -n 1)")
-    done
+    local libraries source=$PWD
+    use_libraries annulus_{client,engine,net} futures_util libc serde_json tempfile tokio
     # rustup selects the toolchain by the current directory.
     RUSTUP_TOOLCHAIN="$(cd "$root" && rustc --print sysroot)" CARGO_MANIFEST_DIR=$source CARGO_TARGET_TMPDIR=$source/tmp \
         env "CARGO_BIN_EXE_annulus=$annulus" "CARGO_BIN_EXE_annulus-bench=$built/annulus-bench" \
-        rustc --edition 2024 --cap-lints allow -L "$built/deps" "${libraries[@]}" "$@"
+        rustc --edition 2024 --cap-lints allow "${libraries[@]}" "$@"
 }
 
 # The tests inside the driver's crate use its private items. Those that use it as a program does are in drivers.rs and

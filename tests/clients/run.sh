@@ -67,8 +67,8 @@ use_wheel() {
 # Provides Node.js, and links the packages of package-lock.json into the current directory.
 use_npm_packages() {
     local name
-    { node -e 'process.exit(parseInt(process.versions.node) >= 20 ? 0 : 1)' && command -v npm; } &>/dev/null ||
-        need_from_conda "Node.js 20 or later with npm" nodejs=24
+    { node -e 'process.exit(parseInt(process.versions.node) >= 26 ? 0 : 1)' && command -v npm; } &>/dev/null ||
+        need_from_conda "Node.js 26 or later with npm" nodejs=26
     name="npm-$(cat "$here"/package{,-lock}.json | digest)"
     cached "$name" install_npm_packages
     ln -s "$cache/$name/node_modules" .
@@ -77,16 +77,6 @@ use_npm_packages() {
 install_npm_packages() (
     mkdir "$1" && cp "$here"/package{,-lock}.json "$1" && cd "$1" && npm ci --ignore-scripts --no-audit --no-fund
 )
-
-# need_jdk VERSION: ends the suite if net/java/check.sh could neither find nor install that JDK.
-need_jdk() {
-    local release
-    for release in /usr/lib/jvm/*/release; do
-        if [ -x "${release%/*}/bin/javac" ] && grep -qs "^JAVA_VERSION=\"$1[.\"]" "$release"; then return; fi
-    done
-    command -v micromamba >/dev/null || { can_install && apt-cache show "openjdk-$1-jdk-headless" &>/dev/null; } ||
-        missing "JDK $1: install it in /usr/lib/jvm, or micromamba"
-}
 
 # check_driver LANGUAGE [--build]: leaves the test program $work/drivers/driver-LANGUAGE.
 check_driver() { timeout --kill-after=10 900 "$root/net/$1/check.sh" "${@:2}" "$annulus" "$work/drivers"; }
@@ -108,23 +98,33 @@ suite_go() {
 }
 
 suite_java() {
-    need_jdk 17
-    need_jdk 25
+    need_java
     check_driver java
     "$annulus" conformance -- "$work/drivers/driver-java"
 }
 
+# use_libraries CRATE...: sets `libraries` to the arguments with which rustc finds these crates in today's build.
+use_libraries() {
+    local crate file
+    libraries=()
+    for file in "$built"/build/*/*/out/*.{rlib,so}; do libraries+=(-L "dependency=${file%/*}"); done
+    for crate in "$@"; do
+        # shellcheck disable=SC2012
+        file="$(ls -t "$built"/build/*/*/out/"lib$crate"-*.rlib | head -n 1)"
+        libraries+=(--extern "$crate=$file" --extern "$crate=${file%.rlib}.rmeta")
+    done
+}
+
 # The doctests only compile this example.
 suite_rust() {
-    local page=docs/using/rust.md deps="$built/deps"
+    local page=docs/using/rust.md libraries
+    use_libraries annulus_client
     start_node
     # rustup selects the toolchain by the current directory.
     cd "$root"
     sed -n 's/^annulus \(ns create .*\)/\1/p' "$page" | xargs -L 1 "$annulus" >/dev/null
-    # shellcheck disable=SC2012
     awk '/^```/ && inside { exit } inside; /^```rust/ { inside = 1 }' "$page" | sed "s/127.0.0.1:7301/$ANNULUS_ADDR/" |
-        rustc --edition 2024 -L "$deps" --extern "annulus_client=$(ls -t "$deps"/libannulus_client-*.rlib | head -n 1)" \
-            -o "$work/example" -
+        rustc --edition 2024 "${libraries[@]}" -o "$work/example" -
     timeout 60 "$work/example"
     echo "ok the first example of rust.md"
 }
@@ -133,7 +133,7 @@ suite_rust() {
 use_drivers() {
     use_wheel "$root/.ci/requirements.txt"
     need_go
-    need_jdk 17
+    need_java
     for language in go java; do
         [ -x "$work/drivers/driver-$language" ] || check_driver "$language" --build
     done
@@ -188,7 +188,7 @@ suite_restart() {
 
 suite_frameworks() {
     local name
-    need mvn:maven javac:default-jdk-headless
+    need_java
     need_go
     name="jars-$(digest <"$here/restart/java/pom.xml")"
     cached "$name" locked maven install_jars

@@ -85,7 +85,9 @@ class Host:
             for name in set(names) - {"doc"}:
                 files[directory + name] = self.programs / name if (self.programs / name).exists() else PACKAGE / name
         linked = subprocess.run(["ldd", *files.values()], capture_output=True, text=True, check=False).stdout
-        files.update({library: library for library in re.findall(r"(/\S+) \(0x", linked)})
+        # The host may find a library through its ld.so.conf, which the image lacks. The loader keeps its path.
+        for name, library in re.findall(r"(?:(\S+) => )?(/\S+) \(0x", linked):
+            files[f"/usr/lib/{name}" if name else library] = library
         for path, source in files.items():
             (root / path[1:]).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(source, root / path[1:])

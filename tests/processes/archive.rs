@@ -1,6 +1,5 @@
 //! The archive while nodes stop, restart and are upgraded, and backup programs of other releases.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "processes take real time")]
 
 mod unattended;

@@ -4,8 +4,6 @@
 //! Invariant: no operation is repeated by the test. Each column begins when the cluster has reported its impairment,
 //! and all timeouts are far longer than a stall of the machine.
 
-#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
-
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::net::TcpStream;

@@ -1,6 +1,5 @@
 //! Backups of real clusters: restored into others, made beside writes, interrupted, damaged.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "processes take real time")]
 
 use std::path::Path;
@@ -329,7 +328,7 @@ fn target_damage_is_reported_and_encryption_needs_its_key() {
         annulus([&["backup", "list", text(&target), "--json"], &secret[..]].concat()).json();
     let made = with(&["backup", text(&target), "--json"]).expect_code(0).json();
     // Compaction may have replaced the table on the node meanwhile.
-    let repaired = Some(&first["backups"][0]["name"]).filter(|_| made["repaired"] == 1);
+    let repaired = (made["repaired"] == 1).then_some(&first["backups"][0]["name"]);
     for name in repaired.into_iter().chain([&made["name"]]) {
         let line = ["backup", "verify", text(&target), "--backup", name.as_str().unwrap()];
         let _ = annulus([&line[..], &secret[..]].concat()).expect_code(0);

@@ -1,7 +1,5 @@
 //! Backups of nodes with damage that they have not found yet.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,5 @@
 //! Backup targets with real processes: ownership, retention, permissions, mistyped names and buckets.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "processes take real time")]
 
 use std::fs;
@@ -390,10 +389,13 @@ fn node_keeps_serving_and_reports_invalid_bucket_settings() {
         format!("AWS_CONTAINER_CREDENTIALS_FULL_URI={}/bucket/credentials", bucket.endpoint());
     let token = format!("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE={}", text(&token));
     let no_scheme = endpoint.replace("http://", "");
+    // The storage library panics on that response. Only the last case gets so far.
+    bucket.state().misreports_deletes = true;
     let cases = [
         ([&DUMMY[..], &[&endpoint, "AWS_ACCESS_KEY_ID=dum\nmy"]].concat(), "AWS_ACCESS_KEY_ID"),
         ([&DUMMY[..], &[&no_scheme]].concat(), "AWS_ENDPOINT_URL"),
-        (vec!["AWS_ALLOW_HTTP=true", &endpoint, &server, &token], "until this node is restarted"),
+        (vec!["AWS_ALLOW_HTTP=true", &endpoint, &server, &token], "header value"),
+        ([&DUMMY[..], &[&endpoint]].concat(), "until this node is restarted"),
     ];
     for (number, (variables, reported)) in cases.into_iter().enumerate() {
         let node = setup(dir.path(), &format!("node-{number}")).with("backup", "s3://bucket/b");

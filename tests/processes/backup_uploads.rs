@@ -1,7 +1,6 @@
 //! Backups and restores in which the nodes move their own data: the shares of the processes, nodes that cannot take
 //! part, and processes that die.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "processes take real time")]
 
 use std::collections::BTreeSet;

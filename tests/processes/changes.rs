@@ -1,7 +1,6 @@
 //! Change feeds with real nodes: the command line, the driver, permissions, backups, and the example that mirrors a cluster
 //! in SQLite.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "the writer is paced by the real clock")]
 
 use std::collections::BTreeMap;

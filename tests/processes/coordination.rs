@@ -1,7 +1,5 @@
 //! `annulus add`, `watch` and `lock`.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::fd::{AsRawFd as _, FromRawFd as _};

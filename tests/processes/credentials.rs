@@ -1,8 +1,6 @@
 //! Secrets from files, the audit log, and rotations of the cluster's certificate authority as other TLS libraries see
 //! them.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::path::Path;

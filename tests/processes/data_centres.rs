@@ -1,7 +1,6 @@
 //! Real processes in two data centres that are 40 ms apart: requests that need only the local one
 //! are not affected by the other, whether it is distant or down.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "real processes are timed in real time")]
 
 use std::sync::atomic::{AtomicBool, Ordering};

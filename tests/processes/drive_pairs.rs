@@ -1,8 +1,6 @@
 //! Three nodes with the drives `a` and `b`, of which two on different nodes fail or fill. Drives with the same name
 //! have the same partitions.
 
-#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
-
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;

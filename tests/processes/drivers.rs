@@ -1,6 +1,5 @@
 //! The Rust driver against a real node: forks, `update`, and namespaces that are created again.
 
-#![expect(clippy::unwrap_used, reason = "a missing value fails the test")]
 #![expect(clippy::disallowed_methods, reason = "real processes are waited for in real time")]
 #![expect(clippy::disallowed_types, reason = "the relay's threads share what they record")]
 
@@ -771,6 +770,17 @@ fn forked_child_leaves_the_connections_of_a_runtime_alone() {
     });
 }
 
+/// Repeats a request while a small node has no memory for it.
+async fn admitted<T>(request: impl AsyncFn() -> Result<T, Error>) -> T {
+    for _ in 0..10_000 {
+        match request().await {
+            Err(Error::NotStarted { status: Status::BUSY, .. }) => {}
+            result => return result.unwrap(),
+        }
+    }
+    panic!("the node stays busy");
+}
+
 #[test]
 fn client_on_a_runtime_survives_a_lost_node_and_the_end_of_the_runtime() {
     let dir = scratch();
@@ -786,9 +796,11 @@ fn client_on_a_runtime_survives_a_lost_node_and_the_end_of_the_runtime() {
         runtime.block_on(async { connecting.await.unwrap().namespace("default").await.unwrap() });
     // Together, these values fill the buffers of a socket.
     let value = |number: u8| vec![number; usize::from(number) * 16_000];
-    let write = async |number: u8| keys.put(&[number], &value(number)).await.unwrap();
-    let check =
-        async |number: u8| assert!(keys.get(&[number]).await.unwrap() == Some(value(number)));
+    let write =
+        async |number: u8| admitted(async || keys.put(&[number], &value(number)).await).await;
+    let check = async |number: u8| {
+        assert!(admitted(async || keys.get(&[number]).await).await == Some(value(number)));
+    };
     runtime.block_on(futures_util::future::join_all((0..60).map(write)));
     runtime.block_on(futures_util::future::join_all((0..60).map(check)));
     assert!(runtime.metrics().num_alive_tasks() >= 3, "each connection has a task");

@@ -1,7 +1,5 @@
 //! Nodes with several data directories: a drive that fails under load, mistakes in the list, snapshots and backups.
 
-#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;

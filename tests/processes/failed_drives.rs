@@ -1,7 +1,5 @@
 //! Drives that fail or are late while no operator acts, and shards behind links.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::fs;
 use std::path::Path;
 use std::process::Command;

@@ -1,7 +1,6 @@
 //! One client of three real processes while one of them is paused, and while one is killed: the
 //! latency and errors of its reads and conditional writes.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "real processes are paused in real time")]
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,7 +1,5 @@
 //! The health signals and `drain`, with real processes that are drained, killed or stalled.
 
-#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
-
 use std::path::Path;
 use std::time::Duration;
 

@@ -2,7 +2,6 @@
 //! slow, silent, greedy or too many. The server refuses with a reason, stays within its memory
 //! limit, and serves other clients meanwhile.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "real processes are waited for in real time")]
 
 use std::io::{Read as _, Write as _};

@@ -1,7 +1,5 @@
 //! `annulus import` of files: rows that overwrite each other, fatal warnings, columns of items, and checkpoints.
 
-#![expect(clippy::unwrap_used, reason = "a file that cannot be written fails the test")]
-
 use std::fs;
 use std::io::Read as _;
 use std::process::Stdio;

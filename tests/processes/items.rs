@@ -1,7 +1,5 @@
 //! Ordered items with real processes: the command line, refusals, permissions, quotas, copies, and three nodes.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::ops::Range;
 use std::time::Duration;
 

@@ -5,7 +5,6 @@
 //! later, with exactly the bytes that were sent. `ANNULUS_KILL_ROUNDS` sets the number of rounds;
 //! the default is 12.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "real processes are killed in real time")]
 
 use std::collections::BTreeMap;

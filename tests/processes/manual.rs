@@ -3,8 +3,6 @@
 //! Each test names all blocks of its page, so a new block fails the test until the test runs it. The
 //! `console` blocks need several hosts, and run in `secured`, `backup` and `troubleshooting`.
 
-#![expect(clippy::unwrap_used, reason = "a missing file or block fails the test")]
-
 use crate::support::site::{Site, read_page};
 
 /// Starts every script. `start N [OPTION...]` starts node N, and `$!` is then its process ID.

@@ -1,7 +1,6 @@
 //! Real processes whose cluster changes under constant writes and reads: nodes join, leave, and are
 //! restarted one by one with a newer version.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "real processes are waited for in real time")]
 
 use std::io::{BufRead as _, BufReader};

@@ -1,8 +1,6 @@
 //! `memory` bounds what clients can cause: each request type comes from hundreds of connections on three nodes, and
 //! most of them stop reading or vanish.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Barrier;

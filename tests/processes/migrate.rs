@@ -1,7 +1,5 @@
 //! `annulus import` from Redis: snapshots that real servers wrote, and running servers if `redis-server` is on `PATH`.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -1,8 +1,6 @@
 //! Nodes with `cluster-name`: `annulus init`, lost and unmounted volumes, and directories of other clusters.
 //! `tests/simulation/start.rs` covers the combinations of these accidents.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails, fails its test")]
-
 use std::ffi::CString;
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,5 @@
 //! What operators do every day: take a node away for a while, change options, see what is going on.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "processes take real time")]
 
 use std::fs;

@@ -3,7 +3,6 @@
 //! isolated, a node leaves. Meanwhile clients write and read, and check each key against its
 //! allowed values.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "real networks fail in real time")]
 
 use std::collections::VecDeque;

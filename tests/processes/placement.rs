@@ -1,7 +1,5 @@
 //! Real processes that change their placement version under writes, with a `kill -9` in the middle.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;

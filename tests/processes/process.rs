@@ -2,7 +2,6 @@
 //!
 //! Real processes, because pipes, signals and limits belong to the system.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "a reader that takes its time")]
 
 use std::ffi::CString;

@@ -1,7 +1,5 @@
 //! Quotas with real nodes: forwarding, permissions, backups, `import` and `export`.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::time::Duration;
 
 use annulus_net::wire::hello::Hello;

@@ -1,7 +1,5 @@
 //! Real nodes that lose their disks, or a majority of their cluster. The tests follow the advice that is printed.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;

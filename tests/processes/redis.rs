@@ -1,8 +1,6 @@
 //! The port for clients of Redis: their requests as bytes, with the replies that they wait for. `tests/clients` has the
 //! clients themselves.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 mod cluster;
 mod commands;
 mod memory;

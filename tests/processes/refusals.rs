@@ -3,8 +3,6 @@
 //! Each refusal must name the file and leave the directory unchanged, so that restoring the correct
 //! file is enough.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::fs;
 use std::path::{Path, PathBuf};
 

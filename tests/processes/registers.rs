@@ -1,7 +1,6 @@
 //! Keys of a linearizable namespace on three real processes: counters that many clients increment
 //! by compare-and-set through all nodes, while one node is killed and restarted.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "real processes are killed in real time")]
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -4,7 +4,6 @@
 //! `released/make.sh` created `released/format-1` with that release. Tests that need released programs
 //! run only with `--ignored`, and find the programs in `ANNULUS_RELEASED`.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "real processes are waited for in real time")]
 
 use std::collections::{BTreeMap, BTreeSet};

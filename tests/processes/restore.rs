@@ -1,7 +1,6 @@
 //! Restores of real clusters: to a point in time, after changes of the cluster, and after an
 //! interruption. Also what nodes keep for a backup that has stopped.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "processes take real time")]
 
 use std::os::unix::process::ExitStatusExt as _;

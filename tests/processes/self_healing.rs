@@ -1,8 +1,6 @@
 //! Real processes that maintain their cluster: a node comes back on another port, one gets a
 //! greater share, one dies and is replaced by the others, and no node that is needed is removed.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::path::Path;
 use std::time::Duration;
 

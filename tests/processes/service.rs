@@ -1,7 +1,5 @@
 //! A node under a service manager: notifications, exit codes and CPU affinity. `tests/vm` uses a real systemd.
 
-#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
-
 use std::fs;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;

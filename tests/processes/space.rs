@@ -1,7 +1,5 @@
 //! Disk space with real processes: it returns by itself and by `annulus compact`. Also: input beyond a limit.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::path::Path;
 use std::time::Duration;
 

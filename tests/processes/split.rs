@@ -1,7 +1,6 @@
 //! Three real processes whose partitions are split under writes: no acknowledged write is lost,
 //! then or after `kill -9`, and a node that was down splits when it restarts.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "real processes are waited for in real time")]
 
 use std::path::Path;

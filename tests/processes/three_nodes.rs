@@ -1,7 +1,6 @@
 //! Three real processes as one cluster: stopped, killed and paused under load. Afterwards they must
 //! agree and have every acknowledged write.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "real processes are killed in real time")]
 
 use std::collections::BTreeSet;

@@ -1,8 +1,6 @@
 //! Clients that connect by TLS: to one node and to several, with certificates that do not fit, and while they are
 //! replaced.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::fs;
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsRawFd as _;

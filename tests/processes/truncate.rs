@@ -1,7 +1,5 @@
 //! `annulus ns truncate` with real processes: drivers that stay connected, permissions and restarts.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 

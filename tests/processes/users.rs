@@ -1,6 +1,5 @@
 //! Users: who may do what, by the commands that an operator types, on one node and on three.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "how long a refusal takes is the question")]
 
 use std::io::{BufRead as _, BufReader, Write as _};

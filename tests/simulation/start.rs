@@ -4,8 +4,6 @@
 //! models. Each directory also has a list of all its events, which only the checks read.
 //! `ANNULUS_START_SEEDS=FIRST..END` selects other seeds.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails, fails its test")]
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_cluster::NodeId;

@@ -1,8 +1,6 @@
 //! T11, T12, T14, T49 for one table: every damage, every failing operation. Each reply is correct
 //! or an error that names the file; never wrong bytes, never "absent" for a key that exists.
 
-#![expect(clippy::unwrap_used, reason = "a fixture that fails is a failed test")]
-
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;

@@ -4,8 +4,6 @@
 //! newer one, and no value that was never written; so does each key of a scan. A crash at any
 //! moment loses at most a suffix of the writes that were not acknowledged.
 
-#![expect(clippy::unwrap_used, reason = "a scenario that cannot go on has failed")]
-
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -4,8 +4,6 @@
 //! that was never written or was replaced, a crash loses only a suffix of the log, versions only
 //! grow, opening twice gives the same result, and no file is left over.
 
-#![expect(clippy::unwrap_used, reason = "a scenario that cannot go on has failed")]
-
 use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;

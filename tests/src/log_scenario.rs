@@ -4,8 +4,6 @@
 //! acknowledged ones, and finds the same when the log is read again, also when power fails once
 //! more while the log starts. A crash alone is never reported as damage.
 
-#![expect(clippy::unwrap_used, reason = "a scenario that cannot go on has failed")]
-
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

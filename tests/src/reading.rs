@@ -3,8 +3,6 @@
 //! Invariant: a scan that is out of order, or returns a key twice or with a wrong token, panics
 //! here.
 
-#![expect(clippy::unwrap_used, reason = "a reader that cannot go on has failed its test")]
-
 use std::path::Path;
 
 use annulus_engine::Result;

@@ -6,8 +6,6 @@
 //! Writes to namespace [`SIBLINGS`] keep siblings: there the model's value of a key is the sorted
 //! list of them all, because the shard appends whole states, each one derived from the last.
 
-#![expect(clippy::unwrap_used, reason = "a store that cannot go on has failed its test")]
-
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -4,8 +4,6 @@
 //! and literals are blanked out first (`code_of`). A rule that is in your way is changed here,
 //! with its reason, in the commit that needs it.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot read the sources fails")]
-
 mod cycles;
 mod manual;
 mod public_items;

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the packages of a release: annulus_VERSION_ARCH.deb, annulus-VERSION-ARCH.tar.gz, the Python wheel, and the
-# programs and notices for Containerfile. Needs Cargo and Python 3.9, and installs its other tools into ~/.cache.
+# programs and notices for Containerfile. Needs Cargo and Python 3.15, and installs its other tools into ~/.cache.
 set -euo pipefail
 usage() {
     cat >&2 <<'USAGE'

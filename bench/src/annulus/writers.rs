@@ -44,10 +44,10 @@ impl Writers {
         let Bucket { in_use, last_number } = self.bucket(index);
         let set_lowest_free = |bits: u64| Some(bits | bits.checked_add(1)?);
         let before =
-            in_use.fetch_update(Ordering::AcqRel, Ordering::Acquire, set_lowest_free).ok()?;
+            in_use.try_update(Ordering::AcqRel, Ordering::Acquire, set_lowest_free).ok()?;
         let next = |last: u64| wall_us.max(last + 1);
         let last = last_number
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| Some(next(it)))
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |it| Some(next(it)))
             .ok()?;
         let offset = index * WRITERS_PER_BUCKET + u64::from(before.trailing_ones());
         Some(OnceId { client: self.first.wrapping_add(offset), number: next(last) })

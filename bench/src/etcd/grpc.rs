@@ -274,7 +274,7 @@ impl Channel {
                 }
             }
             SETTINGS if flags & ACK == 0 => {
-                for setting in payload.chunks_exact(6) {
+                for setting in payload.as_chunks::<6>().0 {
                     let value = number(&setting[2..]);
                     match setting[..2] {
                         [0, MAX_CONCURRENT_STREAMS] => self.streams_max = value as usize,

@@ -113,7 +113,7 @@ impl Meter {
         after: &Reading,
         report: &Report,
     ) -> (Server, Vec<Warning>) {
-        let per = |used: Option<f64>, count: u64| Some(used? / count as f64).filter(|_| count > 0);
+        let per = |used: Option<f64>, count: u64| (count > 0).then_some(used? / count as f64);
         let is_other_server = self.is_other_server(before, after, report);
         let node =
             |reading: &Reading| if is_other_server { Usage::default() } else { reading.node() };
@@ -341,7 +341,7 @@ mod tests {
         {
             let meter = Meter { pids: Vec::new(), admin, nodes, depth: 1 };
             let (server, warnings) = meter.figures(&at(0, 0), &at(1, bytes), &report);
-            assert_eq!(server.cpu_us_per_op, Some(1e6).filter(|_| !is_ignored));
+            assert_eq!(server.cpu_us_per_op, (!is_ignored).then_some(1e6));
             assert_eq!(warnings.iter().any(|it| it.code == "server_source"), is_ignored);
         }
     }

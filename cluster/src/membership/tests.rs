@@ -261,7 +261,7 @@ fn each_member_is_probed_once_before_any_is_twice() {
             _ => None,
         })
         .collect();
-    for round in probed.chunks_exact(8) {
+    for round in probed.as_chunks::<8>().0 {
         let mut round = round.to_vec();
         round.sort_unstable();
         round.dedup();

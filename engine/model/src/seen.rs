@@ -76,7 +76,7 @@ pub struct SeenOrigin {
     above: BTreeMap<u64, Run>,
 }
 
-type Origins = SmallVec<[(OriginId, SeenOrigin); 1]>;
+type Origins = SmallVec<(OriginId, SeenOrigin), 1>;
 
 /// A set of dots. Equal sets contain the same writes with the same timestamps.
 #[derive(Clone, Debug, Default)]
@@ -299,7 +299,7 @@ impl SeenSet {
     /// An empty set.
     #[must_use]
     pub const fn new() -> SeenSet {
-        SeenSet { origins: SmallVec::new_const(), unnoted: 0 }
+        SeenSet { origins: SmallVec::new(), unnoted: 0 }
     }
 
     /// Whether nothing has been seen.

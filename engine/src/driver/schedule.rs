@@ -94,7 +94,7 @@ impl Drive {
         let len = (len - len % SLICE_UNIT).max(SLICE_UNIT).min(left);
         let nanos = len as u64 * NANOS_PER_SECOND / rate;
         let reserved = |free_at: u64| Some(free_at.max(now.0) + nanos);
-        let (Ok(free_at) | Err(free_at)) = self.free_at.fetch_update(Relaxed, Relaxed, reserved);
+        let (Ok(free_at) | Err(free_at)) = self.free_at.try_update(Relaxed, Relaxed, reserved);
         Slice { start: Instant(free_at.max(now.0)), len }
     }
 

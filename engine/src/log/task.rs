@@ -44,12 +44,15 @@ impl<D: Disk, R: Runtime> BatchWrite<D, R> {
     async fn run(self) -> Done<D::File> {
         let BatchWrite { shared, mut batch, header, segment, place, began } = self;
         let (file, mode) = (place.file.clone(), place.mode);
-        let result;
-        match &batch.large {
+        let result = match &batch.large {
             // Boxed, because its state would enlarge the future of every write.
-            Some(record) => result = Box::pin(large::write(&shared, place, &header, record)).await,
-            None => (batch.buf, result) = file.write_at(place.offset, batch.buf, mode).await,
-        }
+            Some(record) => Box::pin(large::write(&shared, place, &header, record)).await,
+            None => {
+                let (buf, result) = file.write_at(place.offset, batch.buf, mode).await;
+                batch.buf = buf;
+                result
+            }
+        };
         let records_size = header.records_size as usize;
         Done { batch, records_size, segment, file, mode, began, result }
     }

@@ -81,7 +81,7 @@ impl Header {
 pub(super) fn header(record: &RecordRef<'_>, base: Timestamp) -> Header {
     let words = header_words(record, base);
     let mut header = Header { bytes: [0; 48], len: header_len(words[0]) };
-    for (bytes, word) in header.bytes.chunks_exact_mut(8).zip(words) {
+    for (bytes, word) in header.bytes.as_chunks_mut::<8>().0.iter_mut().zip(words) {
         bytes.copy_from_slice(&word.to_le_bytes());
     }
     header

@@ -19,7 +19,7 @@ use crate::sstable::Located;
 /// Keys that take a step together: more than a core has misses in flight, and few enough for its first cache.
 const GROUP_LEN: usize = 32;
 
-type Group<T> = SmallVec<[T; GROUP_LEN]>;
+type Group<T> = SmallVec<T, GROUP_LEN>;
 
 impl<D: Disk, R: Runtime> Shard<D, R> {
     /// As [`Self::prefetch_reads`], for keys of namespace 0.

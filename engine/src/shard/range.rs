@@ -100,7 +100,7 @@ struct Head<'a, F> {
 }
 
 /// The sources that have a record, sorted by [`merge_order`].
-type Heads<'a, F> = SmallVec<[Head<'a, F>; 8]>;
+type Heads<'a, F> = SmallVec<Head<'a, F>, 8>;
 
 impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Passes the items of a range to `visit`, including tombstones and expired ones, until it
@@ -181,10 +181,10 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             }
             let needs_block = pass_first_key(&mut heads, direction);
             if page.examined_items.is_multiple_of(ITEMS_PER_YIELD) {
-                break (Pause::Yield, SmallVec::<[u8; 128]>::from_slice(record.key));
+                break (Pause::Yield, SmallVec::<u8, 128>::from(record.key));
             }
             if needs_block {
-                break (Pause::Block, SmallVec::from_slice(record.key));
+                break (Pause::Block, SmallVec::from(record.key));
             }
         };
         drop(heads);

@@ -678,8 +678,12 @@ pub fn decode_partitions(
     let header: PartitionsHeader = bytemuck::pod_read_unaligned(head);
     let len = (header.count as usize).saturating_mul(size_of::<PartitionRun>());
     let runs = tail.get(..len).ok_or("the partitions are shorter than declared")?;
-    let runs: Vec<PartitionRun> =
-        runs.chunks_exact(size_of::<PartitionRun>()).map(bytemuck::pod_read_unaligned).collect();
+    let runs: Vec<PartitionRun> = runs
+        .as_chunks::<{ size_of::<PartitionRun>() }>()
+        .0
+        .iter()
+        .map(|it| bytemuck::pod_read_unaligned(it))
+        .collect();
     if header.count == 0 || header.reserved != [0; 8] || runs.iter().any(|run| run.reserved != 0) {
         return Err("the partitions' header is out of range");
     }

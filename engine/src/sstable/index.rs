@@ -647,7 +647,7 @@ mod tests {
             bytes[24..32].fill(0);
             if sorted {
                 bytes[32..].fill(0);
-                for (unit, place) in (0u32..).zip(bytes[32..].chunks_exact_mut(4).skip(2 * blocks as usize)) {
+                for (unit, place) in (0u32..).zip(bytes[32..].as_chunks_mut::<4>().0.iter_mut().skip(2 * blocks as usize)) {
                     place.copy_from_slice(&unit.to_le_bytes());
                 }
             }

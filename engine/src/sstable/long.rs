@@ -97,8 +97,10 @@ impl Head {
         }
         let record = PARTS_AT + count * size_of::<LongPart>();
         let parts: Vec<LongPart> = whole[PARTS_AT..record]
-            .chunks_exact(size_of::<LongPart>())
-            .map(bytemuck::pod_read_unaligned)
+            .as_chunks::<{ size_of::<LongPart>() }>()
+            .0
+            .iter()
+            .map(|it| bytemuck::pod_read_unaligned(it))
             .collect();
         let mut starts = Vec::with_capacity(count + 1);
         let mut end = head.head_size as usize;
@@ -182,7 +184,7 @@ impl Head {
     /// The head of the same block at another location. The checksums of the parts are [derived](checksum::moved).
     pub(super) fn moved(&self, from: Location, to: Location) -> Box<[u8]> {
         let mut bytes = self.bytes.clone();
-        let entries = bytes[PARTS_AT..].chunks_exact_mut(size_of::<LongPart>());
+        let entries = bytes[PARTS_AT..].as_chunks_mut::<{ size_of::<LongPart>() }>().0.iter_mut();
         for (index, (entry, part)) in entries.zip(&self.parts).enumerate() {
             let span = self.span(index..index + 1);
             let (from, to) = (from.after(span.start), to.after(span.start));

@@ -105,8 +105,12 @@ impl NamespaceIndex {
         let count = bytemuck::pod_read_unaligned::<u32>(&header[4..]) as usize;
         let lists_at = HEADER_SIZE + count * size_of::<Entry>();
         let entries = bytes.get(HEADER_SIZE..lists_at).ok_or(TRUNCATED)?;
-        let entries: Box<[Entry]> =
-            entries.chunks_exact(size_of::<Entry>()).map(bytemuck::pod_read_unaligned).collect();
+        let entries: Box<[Entry]> = entries
+            .as_chunks::<{ size_of::<Entry>() }>()
+            .0
+            .iter()
+            .map(|it| bytemuck::pod_read_unaligned(it))
+            .collect();
         let len = lists_at + entries.last().ok_or(TRUNCATED)?.list_end as usize;
         let section = bytes.get(..len.next_multiple_of(SECTOR)).ok_or(TRUNCATED)?;
         verify_in_steps(section, salt, offset, &mut Steps::default()).await?;

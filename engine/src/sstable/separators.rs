@@ -27,7 +27,7 @@ impl Separators {
         first_key: u32,
     ) -> Result<Separators, Invalid> {
         let first_block = u32::try_from(blocks.start).expect("at most 2^31 blocks");
-        let entries = entries.chunks_exact(size_of::<SeparatorEntry>());
+        let entries = entries.as_chunks::<{ size_of::<SeparatorEntry>() }>().0.iter();
         let mut decoded = Vec::with_capacity(entries.len());
         let (mut previous_block, mut key_start) = (0, 0);
         for entry in entries {

@@ -912,10 +912,9 @@ class Asynchronous(unittest.TestCase):
             done, _ = await asyncio.wait([asyncio.ensure_future(keys.get("k"))])
             self.assertEqual(done.pop().result(), b"1")
             self.assertEqual(await asyncio.create_task(keys.items().__anext__()), (b"k", b"1"))
-            if sys.version_info >= (3, 11):
-                async with asyncio.TaskGroup() as group:
-                    tasks = [group.create_task(keys.update("n", increment)) for _ in range(50)]
-                self.assertEqual([int(task.result()) for task in tasks], list(range(1, 51)))
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(keys.update("n", increment)) for _ in range(50)]
+            self.assertEqual([int(task.result()) for task in tasks], list(range(1, 51)))
 
         self.run_on(work, create())
 

@@ -77,7 +77,7 @@ impl ClientSlots {
     /// Takes one if fewer than `max` are taken.
     pub(super) fn take(&self, max: usize) -> bool {
         let one_more = |taken: usize| (taken < max).then_some(taken + 1);
-        self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_ok()
+        self.taken.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_ok()
     }
 
     pub(super) fn leave(&self) {

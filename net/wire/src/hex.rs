@@ -20,7 +20,7 @@ pub fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
     if text.len() != 2 * N {
         return None;
     }
-    for (at, pair) in bytes.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
+    for (at, pair) in bytes.iter_mut().zip(text.as_bytes().as_chunks::<2>().0) {
         *at = byte(pair[0], pair[1])?;
     }
     Some(bytes)

@@ -26,7 +26,7 @@ use crate::cli::lines::{Document, Line, LineError, TtlField, unescape_tsv};
 /// Maximum number of fields in a row.
 const FIELDS_MAX: usize = 4096;
 /// Field separators that are detected.
-const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
+const DELIMITERS: [u8; 4] = *b",;\t|";
 
 /// One row.
 #[derive(Debug, Default)]

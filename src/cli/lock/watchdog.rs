@@ -50,7 +50,7 @@ impl Watchdog {
 
     /// The lock is still held, and the program has these further groups.
     pub(super) fn report(&mut self, groups: &[pid_t]) {
-        let report: Report = std::array::from_fn(|at| groups.get(at).unwrap_or(&0).to_ne_bytes());
+        let report: Report = std::array::from_fn(|at| groups.get(at).unwrap_or(&0).to_le_bytes());
         // The pipe is full only if the watchdog is stopped.
         let _ = self.pipe.write(report.as_flattened());
     }
@@ -84,7 +84,7 @@ fn watch(mut reader: PipeReader, patience_ms: i32) -> ! {
             1 if reader.read_exact(report.as_flattened_mut()).is_err() => libc::SIGKILL,
             _ => continue,
         };
-        let others = report.into_iter().map(pid_t::from_ne_bytes).take_while(|it| *it > 1);
+        let others = report.into_iter().map(pid_t::from_le_bytes).take_while(|it| *it > 1);
         others.chain([group]).for_each(|group| kill(-group, signal));
     }
 }

@@ -90,7 +90,7 @@ pub(crate) fn finish(thread: &JoinHandle<()>) {
     }
 }
 
-/// The storage library panics on some malformed responses and tokens, and a panic aborts the process as soon as the hook
+/// The storage library panics on some malformed responses, and a panic aborts the process as soon as the hook
 /// returns. On the backup thread, which holds no state of the shards, the hook therefore never returns.
 fn contain_panics(node: &Arc<Node>) {
     let (node, log) = (Arc::downgrade(node), std::panic::take_hook());

@@ -32,6 +32,8 @@ pub(crate) struct State {
     pub refuses_parts: bool,
     /// Whether uploads without a checksum are refused, as with Object Lock.
     pub requires_checksums: bool,
+    /// Whether the response to a delete reports an error for a key that was not in the request.
+    pub misreports_deletes: bool,
 }
 
 /// The server. It runs until the test process ends.
@@ -205,6 +207,10 @@ impl State {
                 let parts = self.uploads.remove(&key).unwrap_or_default();
                 self.objects.insert(key, parts.into_values().collect::<Vec<_>>().concat());
                 (200, "<Result><ETag>1</ETag></Result>".to_owned())
+            }
+            "POST" if has("delete") && self.misreports_deletes => {
+                let error = "<Error><Key>other</Key><Code>1</Code><Message>-</Message></Error>";
+                (200, format!("<DeleteResult>{error}</DeleteResult>"))
             }
             "POST" if has("delete") => {
                 let body = String::from_utf8_lossy(&body);

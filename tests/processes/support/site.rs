@@ -2,8 +2,6 @@
 //!
 //! Invariant: a command runs as it is written, in a shell, with the program under test as `annulus`.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};

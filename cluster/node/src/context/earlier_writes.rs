@@ -33,7 +33,7 @@ pub(crate) struct EarlierWrites {
     /// The latest [`LAST_WRITE`] message, which the same loop iteration need not repeat.
     reported: Option<(PeerShard, Timestamp, Instant)>,
     /// The last put of each coordinator to a key with siblings: since `rotated_at`, and in the period before.
-    siblings: [AHashMap<KeyId, SmallVec<[Dot; 1]>>; 2],
+    siblings: [AHashMap<KeyId, SmallVec<Dot, 1>>; 2],
     rotated_at: Instant,
 }
 

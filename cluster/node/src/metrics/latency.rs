@@ -182,7 +182,7 @@ impl Latency {
     /// The upper end of each [`Coarse`] bucket that has latencies, in microseconds, and their number.
     #[doc(hidden)]
     pub fn buckets_us(&self) -> Vec<(f64, u64)> {
-        let buckets = self.counts.chunks_exact(COARSE).enumerate();
+        let buckets = self.counts.as_chunks::<COARSE>().0.iter().enumerate();
         let filled =
             buckets.map(|(index, counts)| (index, counts.iter().sum())).filter(|it| it.1 > 0);
         filled

@@ -139,7 +139,7 @@ impl PeerTable {
         own: NodeId,
         replicas: &[NodeId],
         now: Instant,
-    ) -> Option<(SmallVec<[NodeId; 8]>, Instant)> {
+    ) -> Option<(SmallVec<NodeId, 8>, Instant)> {
         let copies = u8::try_from(replicas.len()).ok()?;
         let needed = usize::from(majority(copies) - u8::from(replicas.contains(&own)));
         let mut chosen = SmallVec::new();

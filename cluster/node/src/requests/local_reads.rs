@@ -57,7 +57,7 @@ pub(crate) struct LocalReads {
     /// The encoded request for the digests, in the order of `reads`.
     pub(crate) message: Vec<u8>,
     reads: Vec<LocalRead>,
-    replied: SmallVec<[NodeId; 4]>,
+    replied: SmallVec<NodeId, 4>,
     values: Vec<u8>,
     memory: Charge,
     /// The followers that wait for the disk.

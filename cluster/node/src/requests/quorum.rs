@@ -74,7 +74,7 @@ pub(crate) enum OperationKind {
         followers: Option<Box<WriteFollowers>>,
     },
     Read {
-        key: SmallVec<[u8; 32]>,
+        key: SmallVec<u8, 32>,
         flags: OperationFlags,
         /// The memory of a large value that has been read.
         value: Charge,
@@ -89,7 +89,7 @@ pub(crate) enum OperationKind {
 impl OperationKind {
     #[inline]
     pub(crate) fn read(key: &[u8], flags: OperationFlags, began: Instant) -> OperationKind {
-        let (key, value) = (SmallVec::from_slice(key), Charge::default());
+        let (key, value) = (SmallVec::from(key), Charge::default());
         OperationKind::Read { key, flags, value, began, basis: None, followers: None }
     }
 }
@@ -241,7 +241,7 @@ impl Quorums {
             return self.coordinator.step(cx.health_mut()).misrouted(moment, op, to, actions);
         }
         if to == cx.network.topology.own() {
-            let key = SmallVec::<[u8; 32]>::from_slice(key);
+            let key = key.clone();
             return self.read_here(cx, replica, op, token, namespace, &key);
         }
         cx.timings.enter(self.origin_of(op), to);

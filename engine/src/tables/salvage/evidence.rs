@@ -125,7 +125,7 @@ async fn touches_hole<F: File>(table: &Table<F>, offset: u64) -> Result<bool> {
     let left = table.meta().data_bytes.saturating_sub(start);
     let len = usize::try_from(left).map_or(2 * PAGE, |left| left.min(2 * PAGE));
     let (buf, at) = table.read_span(start, len).await?;
-    Ok(buf[at..at + len].chunks_exact(PAGE).any(|page| page.iter().all(|byte| *byte == 0)))
+    Ok(buf[at..at + len].as_chunks().0.contains(&[0; PAGE]))
 }
 
 /// Whether both tables contain the same version of some key. Flushes do not repeat records.

@@ -65,7 +65,7 @@ func (s *session) perform(c *command) ([]string, error) {
 		return []string{"value", encode(value)}, err
 	case "get-many":
 		var ops []annulus.Op
-		for _, key := range strings.Split(first, ",") {
+		for key := range strings.SplitSeq(first, ",") {
 			ops = append(ops, annulus.ReadOp(decodeKey(key)))
 		}
 		for _, result := range ns.Batch(ctx, ops, c.options...) {
@@ -87,7 +87,7 @@ func (s *session) perform(c *command) ([]string, error) {
 		}
 		return ok, nil
 	case "pipeline":
-		for _, value := range strings.Split(second, ",") {
+		for value := range strings.SplitSeq(second, ",") {
 			_, err := ns.Put(ctx, decodeKey(first), []byte(decode(value)), c.options...)
 			ok = append(ok, describeEntry("ok", err))
 		}

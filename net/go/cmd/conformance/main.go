@@ -50,12 +50,10 @@ func run() error {
 			os.Stdout.WriteString(s.execute(words) + "\n")
 			continue
 		}
-		running.Add(1)
-		go func() {
-			defer running.Done()
+		running.Go(func() {
 			// A file writes each string as a whole, under its own lock.
 			os.Stdout.WriteString(words[0] + " " + s.execute(words[1:]) + "\n")
-		}()
+		})
 	}
 	return lines.Err()
 }

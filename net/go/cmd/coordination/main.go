@@ -69,13 +69,11 @@ func rate(newClient func() func()) float64 {
 	var all sync.WaitGroup
 	start := time.Now()
 	for _, call := range calls {
-		all.Add(1)
-		go func() {
-			defer all.Done()
+		all.Go(func() {
 			for call(); time.Since(start) < *duration; call() {
 				done.Add(1)
 			}
-		}()
+		})
 	}
 	all.Wait()
 	return float64(done.Load()) / duration.Seconds()

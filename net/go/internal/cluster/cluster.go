@@ -238,11 +238,9 @@ func (c *Cluster) spawn(task func()) {
 	if c.ctx.Err() != nil {
 		return
 	}
-	c.tasks.Add(1)
-	go func() {
-		defer c.tasks.Done()
+	c.tasks.Go(func() {
 		task()
-	}()
+	})
 }
 
 // broadcast makes waiting calls choose again. The caller holds mu.

@@ -40,7 +40,7 @@ func reply(node uint32, timestamp uint64, end bool, unserved ...uint64) *wire.Ch
 	return &wire.ChangesReply{
 		Watermark: wire.Watermark{Feed: 1, Generation: timestamp, Timestamp: timestamp},
 		Position:  wire.Position{Node: node, Ring: 1, Offset: timestamp},
-		Present:   25, Unserved: ranges(unserved...), Page: wire.Page{End: end, Next: 3},
+		Present:   25, Unserved: ranges(unserved...), End: end, Next: 3,
 	}
 }
 

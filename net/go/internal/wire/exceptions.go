@@ -77,7 +77,7 @@ func ParseExceptions(cursor string) Exceptions {
 	}
 	timestamp, _ := strconv.ParseUint(parts[2], 16, 64)
 	var ids []uint32
-	for _, text := range strings.Split(parts[3], ".") {
+	for text := range strings.SplitSeq(parts[3], ".") {
 		id, _ := strconv.ParseUint(text, 10, 32)
 		ids = append(ids, uint32(id))
 	}

@@ -155,7 +155,7 @@ impl Meter {
         let (nanos, full) =
             (nanos.try_into().unwrap_or(u64::MAX), now.0.saturating_sub(SECOND_NANOS));
         let pay = |paid_until: u64| Some(paid_until.max(full).saturating_add(nanos));
-        bucket.paid_until_nanos.fetch_update(Relaxed, Relaxed, pay).expect("`pay` never declines");
+        bucket.paid_until_nanos.try_update(Relaxed, Relaxed, pay).expect("`pay` never declines");
     }
 }
 

@@ -40,7 +40,7 @@ type SourceId = (NamespaceId, PeerShard);
 #[derive(PartialEq, Eq)]
 struct WatchedPartition {
     range: TokenRange,
-    replicas: SmallVec<[PeerShard; 3]>,
+    replicas: SmallVec<PeerShard, 3>,
 }
 
 /// How soon the tokens of a source are needed.
@@ -108,7 +108,7 @@ impl Sources {
                 shard: cx.map.partitioning().shard_of(partition, count.unwrap_or(cx.map.count())),
             }
         };
-        let replicas: SmallVec<_> = topology.replicas(partition).iter().map(shard_of).collect();
+        let replicas: SmallVec<_, 3> = topology.replicas(partition).iter().map(shard_of).collect();
         let is_stored_here =
             replicas.contains(&own) && cx.can(own.node, STORES_PROMPTLY, Some(token));
         let urgency = if is_stored_here { Urgency::Periodic } else { Urgency::Prompt };

@@ -461,7 +461,8 @@ impl WatchTable {
         } else {
             failed.extend(key.idle.iter().chain(&key.reading));
         }
-        Some(self.end_read(name, failed)).filter(|_| !is_repeated)
+        let ended = self.end_read(name, failed);
+        (!is_repeated).then_some(ended)
     }
 
     fn end_read(&mut self, name: &Rc<KeyName>, answered: Vec<WaiterId>) -> Vec<Origin> {

@@ -33,7 +33,7 @@ pub(crate) struct ReplicaStates {
     rule: QuorumRule,
     has_fallbacks: bool,
     /// Only those that are behind or not dependable.
-    nodes: SmallVec<[(NodeId, ReplicaState); 8]>,
+    nodes: SmallVec<(NodeId, ReplicaState), 8>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,7 +54,7 @@ enum Reply {
 /// The replicas that a read may use.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ReadSet {
-    pub(crate) replicas: SmallVec<[NodeId; 8]>,
+    pub(crate) replicas: SmallVec<NodeId, 8>,
     /// The replies that it needs.
     pub(crate) needed: u8,
     /// How many of the replies must be from `replicas`, and not from fallback replicas.
@@ -109,7 +109,7 @@ impl ReplicaStates {
             let state = self.state(*node);
             state.is_behind && state.reply != Reply::Absent
         };
-        let (mut behind, mut kept): (SmallVec<[NodeId; 8]>, SmallVec<[NodeId; 8]>) =
+        let (mut behind, mut kept): (SmallVec<NodeId, 8>, SmallVec<NodeId, 8>) =
             replicas.iter().copied().partition(is_behind);
         if behind.is_empty() {
             return None;

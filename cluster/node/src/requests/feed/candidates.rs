@@ -26,8 +26,8 @@ pub(crate) struct Candidate {
     pub(crate) ring_offset: u64,
     pub(crate) state: CandidateState,
     /// The replicas whose vote was requested, and those that hold the same record.
-    pub(crate) contacted: SmallVec<[NodeId; 4]>,
-    holders: SmallVec<[NodeId; 4]>,
+    pub(crate) contacted: SmallVec<NodeId, 4>,
+    holders: SmallVec<NodeId, 4>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -215,7 +215,7 @@ fn begin_repairs<D: Disk, R: Runtime>(
 }
 
 fn count(candidates: &mut Candidates, reply: &TaggedReply<Inquiry>, wall: WallMicros) {
-    let body = Some(&reply.body[..]).filter(|_| reply.status == Status::OK);
+    let body = (reply.status == Status::OK).then_some(&reply.body[..]);
     match &reply.tag {
         Inquiry::Repair(at) => count_repair(candidates, *at, body),
         Inquiry::Votes(node, indexes) => {

@@ -201,7 +201,7 @@ impl Paxos {
             None => operation.kept_value.take(),
             Some(from) => {
                 operation.returned_by(from).filter(|_| operation.has_value_of(from)).map(|record| {
-                    with_client_record(&record, |it| SmallVec::from_slice(&it.value.side_by_side()))
+                    with_client_record(&record, |it| SmallVec::from(&*it.value.side_by_side()))
                 })
             }
         };

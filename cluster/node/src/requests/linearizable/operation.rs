@@ -169,12 +169,12 @@ pub(super) struct Operation {
     pub(super) write: Option<Write>,
     pub(super) derived: Option<Derived>,
     /// The short value that the previous write of the key has left.
-    pub(super) kept_value: Option<SmallVec<[u8; 24]>>,
+    pub(super) kept_value: Option<SmallVec<u8, 24>>,
     /// Operations with greater IDs have arrived too late for its round; 0 until it is the first in its queue.
     pub(super) serves_up_to: u64,
     /// Its proposal that has riders.
     pub(super) shared: Option<Version>,
-    pub(super) inclusions: SmallVec<[Inclusion; 1]>,
+    pub(super) inclusions: SmallVec<Inclusion, 1>,
     /// A later write has taken its turn, which happens at most once.
     pub(super) is_overtaken: bool,
     pub(super) version_only: bool,

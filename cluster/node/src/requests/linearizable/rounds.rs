@@ -92,7 +92,7 @@ impl Paxos {
             .get(operation.token, (operation.namespace, operation.key()), operation.epoch)
             .unzip();
         (operation.serves_up_to, operation.kept_value) =
-            (last_id, value.flatten().map(SmallVec::from_slice));
+            (last_id, value.flatten().map(SmallVec::from));
         self.operations.drive(slot, |machine, out| machine.leave_queue(moment, kept, out));
     }
 
@@ -140,7 +140,7 @@ impl Paxos {
         // The versions of a key only rise.
         let gap = ballot.0.saturating_sub(first.machine.base().map_or(0, |(stamp, _)| stamp.0));
         let count_max = gap.min(u64::from(RIDERS_MAX) + 1);
-        let mut writers: SmallVec<[u64; CLIENTS_MAX]> = once.iter().map(|it| it.client).collect();
+        let mut writers: SmallVec<u64, CLIENTS_MAX> = once.iter().map(|it| it.client).collect();
         let (mut last, mut sums) = (slot, usize::from(first.repeatable_sum().is_some()));
         let (ttl_start, requested_up_to) = (first.machine.ttl_start(), first.serves_up_to);
         let queued = self.take_queued(slot);

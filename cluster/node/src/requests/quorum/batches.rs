@@ -87,7 +87,7 @@ struct OpenBatch {
     requirement: Requirement,
     topology: Rc<Topology>,
     /// These nodes are replicas of every follower.
-    nodes: SmallVec<[NodeId; 6]>,
+    nodes: SmallVec<NodeId, 6>,
     /// Their [`signature`].
     signature: u64,
     fallbacks: FallbackUse,
@@ -102,7 +102,7 @@ enum FallbackUse {
     /// Only after a failure. Any node can then keep a hint, and reads continue with their own fallback replicas.
     Spare,
     /// The last of these is sent the request, so the list of each follower must begin with them.
-    Sent(SmallVec<[NodeId; 4]>),
+    Sent(SmallVec<NodeId, 4>),
 }
 
 /// One bit for each node. A set can contain another one only if its signature does.
@@ -162,7 +162,7 @@ impl Quorums {
         {
             return;
         }
-        let mut nodes = SmallVec::from_slice(&[own]);
+        let mut nodes = SmallVec::from([own]);
         self.coordinator.visit_outstanding(op, |node| nodes.extend((node != own).then_some(node)));
         let fallbacks = match plan.fallbacks {
             [] => FallbackUse::Never,
@@ -170,7 +170,7 @@ impl Quorums {
             all => {
                 let count =
                     all.iter().rposition(|node| nodes.contains(node)).map_or(0, |last| last + 1);
-                FallbackUse::Sent(SmallVec::from_slice(&all[..count]))
+                FallbackUse::Sent(SmallVec::from(&all[..count]))
             }
         };
         if let Some(Operation { what: OperationKind::Write { may_share_message, .. }, .. }) =
@@ -190,7 +190,7 @@ impl Quorums {
             || !cx.all_can(CURRENT)
             || !plan.replicas.iter().all(is_choice)
         {
-            nodes = SmallVec::from_slice(plan.replicas);
+            nodes = SmallVec::from(plan.replicas);
         }
         let open = &mut self.batches.open;
         if open.len() == OPEN_MAX {

@@ -58,7 +58,7 @@ final class PageFuture<P> extends Stage<P> {
         return isDone() ? join() : absent;
     }
 
-    /** Overrides the method that Java 19 has added. */
+    @Override
     public P resultNow() {
         if (!isDone() || isCompletedExceptionally()) {
             throw new IllegalStateException("the future has no page");

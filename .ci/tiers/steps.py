@@ -197,6 +197,11 @@ RELEASE_ONLY = (
     *(client_suite(f"api-{driver}") for driver in ("go", "java")),
     *(client_suite(f"released-{driver}") for driver in ("rust", "python", "go", "java")),
     Step("intermediate-releases", Lane.MAIN, "ignored_process_tests intermediate_releases"),
+    Step(
+        "release-ledger",
+        Lane.IDLE,
+        'need valgrind; cargo build --release --workspace --bin ledger; "$target/release/ledger" --check',
+    ),
     Step("vm", Lane.MAIN, 'has_root; tests/vm/run.sh "$built"'),
     Step("ycsb", Lane.MAIN, 'bench/ycsb/check.sh "$built/annulus"'),
 )

@@ -12,5 +12,5 @@ pub mod rows;
 /// The counts that depend on the build.
 pub const BUILD_COLUMNS: [&str; 4] = ["instructions", "l1-misses", "ll-misses", "allocations"];
 /// The counts that are equal in all builds.
-pub const IO_COLUMNS: [&str; 5] =
-    ["peer-messages", "peer-bytes", "log-bytes", "read-bytes", "written-bytes"];
+pub const IO_COLUMNS: [&str; 6] =
+    ["peer-messages", "peer-bytes", "log-bytes", "log-syncs", "read-bytes", "written-bytes"];

@@ -33,11 +33,14 @@ use super::host::{CLUSTER, node_id};
 use super::options::peer_address;
 use crate::workload::HASH_SEED;
 
-/// Client connections of the whole cluster, per protocol. Connection `i` leads to node `i % nodes`.
+/// The usual [`LockstepOptions::connections`].
 pub(crate) const CONNECTIONS: usize = 48;
-/// Keys of a [`KeySet`].
-pub(crate) const SET_KEYS: usize = 16 * CONNECTIONS;
+/// Keys of a [`KeySet`] for each connection, and for the usual connections.
+const CONNECTION_KEYS: usize = 16;
+pub(crate) const SET_KEYS: usize = CONNECTION_KEYS * CONNECTIONS;
 const NAMESPACE: NamespaceId = NamespaceId(8);
+/// Every cluster has this namespace, in the same placement group.
+const DEFAULT_NAMESPACE: NamespaceId = NamespaceId(0);
 /// Virtual time of a step. It is so short that few timers fire during a row of the ledger.
 const STEP_NANOS: u64 = 2_000;
 /// Virtual time after which a wait is given up.
@@ -51,6 +54,7 @@ pub(crate) struct IoTotals {
     pub(crate) peer_bytes: u64,
     /// Records with their headers, without padding.
     pub(crate) log_bytes: u64,
+    pub(crate) log_syncs: u64,
     pub(crate) read_bytes: u64,
     pub(crate) written_bytes: u64,
 }
@@ -65,10 +69,22 @@ pub(crate) struct LockstepOptions {
     pub(crate) nodes: u8,
     pub(crate) mode: Mode,
     pub(crate) partition_bits: u32,
+    /// Of each node. Only the first one runs and gets requests: the others would do the same with other keys.
+    pub(crate) shards: u32,
+    /// Client connections of the whole cluster, per protocol. Connection `i` leads to node `i % nodes`.
+    pub(crate) connections: usize,
 }
 
-/// Nodes of one shard each, with one namespace that every node replicates, and their clients.
+impl LockstepOptions {
+    /// With one shard, and the usual connections.
+    pub(crate) fn new(nodes: u8, mode: Mode, partition_bits: u32) -> LockstepOptions {
+        LockstepOptions { nodes, mode, partition_bits, shards: 1, connections: CONNECTIONS }
+    }
+}
+
+/// One shard of each node, and their clients.
 pub(crate) struct LockstepCluster {
+    connections: usize,
     nodes: Vec<Node>,
     disks: SimExecutor,
     clients: Clients,
@@ -84,8 +100,9 @@ impl LockstepCluster {
     /// whether it was on.
     pub(crate) fn new(options: LockstepOptions, set_counting: fn(bool) -> bool) -> LockstepCluster {
         let (disks, schema, count) = (SimExecutor::new(0), schema(options), options.nodes);
-        let open = |node| Node::open(node, &schema, &disks, set_counting);
+        let open = |node| Node::open(node, options.shards, &schema, &disks, set_counting);
         let mut cluster = LockstepCluster {
+            connections: options.connections,
             nodes: (0..u32::from(count)).map(open).collect(),
             disks,
             clients: Clients::new(options.mode),
@@ -97,7 +114,7 @@ impl LockstepCluster {
         cluster.step();
         cluster.connect_nodes();
         cluster.run_until(|cluster| cluster.nodes.iter().all(Node::is_ready));
-        for index in 0..CONNECTIONS {
+        for index in 0..options.connections {
             cluster.clients.connect(&mut cluster.nodes, index % usize::from(count), cluster.now);
         }
         cluster.run_until(|cluster| cluster.clients.are_connected());
@@ -107,7 +124,7 @@ impl LockstepCluster {
     /// Opens the connections of [`Protocol::Redis`].
     pub(crate) fn connect_redis(&mut self) {
         let count = self.nodes.len();
-        (0..CONNECTIONS).for_each(|index| self.redis.connect(&mut self.nodes, index % count));
+        (0..self.connections).for_each(|index| self.redis.connect(&mut self.nodes, index % count));
     }
 
     /// Makes each node sample hot keys as after a long time with this many requests per second.
@@ -127,14 +144,17 @@ impl LockstepCluster {
     /// Creates sets of different keys. Call it once.
     pub(crate) fn key_sets<const COUNT: usize>(&mut self) -> [KeySet; COUNT] {
         let topology = self.nodes[0].server.topology();
-        let (bits, share) = (topology.partition_bits(), SET_KEYS / self.nodes.len());
+        let (map, set_keys) = (self.nodes[0].server.map(), CONNECTION_KEYS * self.connections);
+        let (bits, share) = (topology.partition_bits(), set_keys / self.nodes.len());
         let mut sets = [(); COUNT].map(|()| vec![Vec::new(); self.nodes.len()]);
         // By partition, the node and the position of each key that is still wanted.
         let mut wanted = vec![Vec::new(); 1 << bits];
         for node in 0..self.nodes.len() {
             let is_first = |it: &PartitionId| topology.replicas(*it)[0].0 as usize == node + 1;
             let group = NAMESPACE.placement_group();
-            let all = topology.partitions().filter(|it| it.placement_group(bits) == group);
+            let all = topology
+                .partitions()
+                .filter(|it| it.placement_group(bits) == group && map.is_own(*it));
             let mut partitions: Vec<_> = all.filter(is_first).collect();
             partitions.sort_by_key(|it| it.0.reverse_bits());
             for (position, partition) in partitions.iter().cycle().take(share).enumerate() {
@@ -142,7 +162,7 @@ impl LockstepCluster {
             }
             sets.iter_mut().for_each(|set| set[node].resize(share, KeyId::default()));
         }
-        let (mut left, mut number) = (COUNT * SET_KEYS, 0);
+        let (mut left, mut number) = (COUNT * set_keys, 0);
         while left > 0 {
             number += 1;
             let key = key_of(number);
@@ -221,7 +241,7 @@ impl LockstepCluster {
             (self.set_counting)(false);
         }
         for from in 0..self.nodes.len() {
-            for to in (0..self.nodes.len()).filter(|to| *to != from) {
+            while let Some(to) = self.nodes[from].links.next_receiver() {
                 let [from, to] = self.nodes.get_disjoint_mut([from, to]).expect("two nodes");
                 from.links.deliver(&mut to.links);
             }
@@ -241,7 +261,9 @@ impl LockstepCluster {
         for node in &self.nodes {
             totals.peer_messages += node.links.sent_messages;
             totals.peer_bytes += node.links.sent_bytes;
-            totals.log_bytes += node.server.shard().stats().log.bytes;
+            let log = node.server.shard().stats().log;
+            totals.log_bytes += log.bytes;
+            totals.log_syncs += log.syncs;
             totals.read_bytes += node.disk.read_bytes();
             totals.written_bytes += node.disk.written_bytes();
         }
@@ -260,7 +282,7 @@ fn poll_ready(executor: &SimExecutor) -> bool {
 
 /// The schema of a new cluster of the highest format version, with the default consistency levels. Its namespace is also
 /// the first Redis database.
-fn schema(LockstepOptions { nodes, mode, partition_bits }: LockstepOptions) -> Schema {
+fn schema(LockstepOptions { nodes, mode, partition_bits, shards, .. }: LockstepOptions) -> Schema {
     let mut schema = Schema::new(Compression::Lz4).with_secret(ClusterSecret([9; 32]));
     let settings = Settings { mode: Some(mode), ..Settings::default() };
     assert_eq!(schema.create("redis-0", &settings, Compression::Lz4), Ok(NAMESPACE));
@@ -274,5 +296,5 @@ fn schema(LockstepOptions { nodes, mode, partition_bits }: LockstepOptions) -> S
     };
     let nodes = 0..u32::from(nodes);
     let map = ClusterMap::found(CLUSTER, 1, partition_bits, nodes.clone().map(member).collect());
-    schema.founded(map.with_newest_placement(&nodes.map(|node| (node_id(node), 1)).collect()))
+    schema.founded(map.with_newest_placement(&nodes.map(|node| (node_id(node), shards)).collect()))
 }

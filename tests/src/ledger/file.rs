@@ -1,7 +1,7 @@
 //! The file of the ledger: one table of the counts that all builds share, and one for each profile.
 //!
 //! ```text
-//! [release] rustc 1.95.0, x86_64-unknown-linux-gnu, opt-level 3
+//! [release] rustc 1.100.1, x86_64-unknown-linux-gnu, opt-level 3
 //! row             instructions  allocations
 //! 1n-lww-put-d16          5120         0.02
 //! ```

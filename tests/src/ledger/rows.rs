@@ -69,17 +69,31 @@ const REDIS_WARM_UP: [(Access, usize, Shape); 2] =
     [(Access::Get, 2, REDIS_DEPTH_16), (Access::Put, 2, REDIS_DEPTH_16)];
 const STORAGE_ROWS: [&str; 2] = ["flush", "compaction"];
 
+const LARGE_NODES: u8 = 27;
+const LARGE_SHARDS: u32 = 8;
+/// The server's default, which gives each shard several partitions as their first replica.
+const LARGE_PARTITION_BITS: u32 = 15;
+/// Each shard has the load that it has in the rows `3n-*-get-disk-d16`.
+const LARGE_DEPTH_16: Shape = Shape { connections: 4 * LARGE_NODES as usize, ..DEPTH_16 };
+const LARGE_ROWS: [(&str, Access); 2] = [("get-memory-d16", Access::Get), ("put-d16", Access::Put)];
+
+/// Tables of the other namespace that contain the key of a GET. An idle shard would merge one more.
+const EQUAL_KEYS_TABLES: usize = 3;
+
 /// The rows of scans with their flags. They count per key.
 const SCAN_ROWS: [(&str, u16); 2] = [("disk-one", SINGLE_REPLICA), ("disk-quorum", 0)];
 
 /// All groups, in the order of the ledger.
-pub const GROUPS: [Group; 9] = [
+pub const GROUPS: [Group; 12] = [
     Group { name: "1n-lww", work: Work::Requests(1, Mode::Lww) },
     Group { name: "1n-siblings", work: Work::Requests(1, Mode::Siblings) },
     Group { name: "1n-linearizable", work: Work::Requests(1, Mode::Linearizable) },
     Group { name: "3n-lww", work: Work::Requests(3, Mode::Lww) },
     Group { name: "3n-siblings", work: Work::Requests(3, Mode::Siblings) },
     Group { name: "3n-linearizable", work: Work::Requests(3, Mode::Linearizable) },
+    Group { name: "27n8s-lww", work: Work::LargeCluster(Mode::Lww) },
+    Group { name: "27n8s-linearizable", work: Work::LargeCluster(Mode::Linearizable) },
+    Group { name: "1n-equal-keys", work: Work::EqualKeys },
     Group { name: "scan-lww", work: Work::Scans(Mode::Lww) },
     Group { name: "scan-linearizable", work: Work::Scans(Mode::Linearizable) },
     Group { name: "kib", work: Work::Storage },
@@ -93,7 +107,7 @@ pub struct Meter {
     /// Called once, when the set-up is complete.
     pub start: fn(),
     /// Called after each row, with its requests or KiB and its totals of [`IO_COLUMNS`](super::IO_COLUMNS).
-    pub end_row: fn(units: u64, io: [u64; 5]),
+    pub end_row: fn(units: u64, io: [u64; 6]),
 }
 
 /// Rows that share a cluster.
@@ -108,6 +122,10 @@ pub struct Group {
 enum Work {
     /// On this many nodes.
     Requests(u8, Mode),
+    /// On [`LARGE_NODES`] nodes with [`LARGE_SHARDS`] shards each.
+    LargeCluster(Mode),
+    /// On one node, whose keys also exist in another namespace.
+    EqualKeys,
     /// On three nodes.
     Scans(Mode),
     Storage,
@@ -129,6 +147,8 @@ impl Group {
     pub fn rows(&self) -> Vec<String> {
         let rows = match self.work {
             Work::Requests(..) => &REQUEST_ROWS.map(|(name, ..)| name)[..],
+            Work::LargeCluster(_) => &LARGE_ROWS.map(|(name, _)| name),
+            Work::EqualKeys => &["get-disk-d16"],
             Work::Scans(_) => &SCAN_ROWS.map(|(name, _)| name),
             Work::Storage => &STORAGE_ROWS,
         };
@@ -146,6 +166,8 @@ impl Group {
     pub fn run(&self, meter: &Meter) {
         match self.work {
             Work::Requests(nodes, mode) => run_requests(nodes, mode, meter),
+            Work::LargeCluster(mode) => run_large_cluster(mode, meter),
+            Work::EqualKeys => run_equal_keys(meter),
             Work::Scans(mode) => run_scans(mode, meter),
             Work::Storage => run_storage(meter),
         }
@@ -177,7 +199,7 @@ fn write_all(cluster: &mut LockstepCluster, sets: &[KeySet]) {
 }
 
 fn run_requests(nodes: u8, mode: Mode, meter: &Meter) {
-    let options = LockstepOptions { nodes, mode, partition_bits: PARTITION_BITS };
+    let options = LockstepOptions::new(nodes, mode, PARTITION_BITS);
     let cluster = &mut LockstepCluster::new(options, meter.set_counting);
     let mut sets = cluster.key_sets::<SETS>();
     write_all(cluster, &sets[..FLUSHED_SETS]);
@@ -215,9 +237,53 @@ fn run_requests(nodes: u8, mode: Mode, meter: &Meter) {
     }
 }
 
+fn run_large_cluster(mode: Mode, meter: &Meter) {
+    let shape @ Shape { connections, depth, .. } = LARGE_DEPTH_16;
+    let usual = LockstepOptions::new(LARGE_NODES, mode, LARGE_PARTITION_BITS);
+    let options = LockstepOptions { shards: LARGE_SHARDS, connections, ..usual };
+    let cluster = &mut LockstepCluster::new(options, meter.set_counting);
+    let [warm, keys] = cluster.key_sets();
+    send(cluster, Access::Put, &mut keys.clone(), shape);
+    cluster.idle(START_NANOS);
+    cluster.assume_request_rate(REQUEST_RATE);
+    for access in [Access::Put, Access::Get] {
+        send(cluster, access, &mut warm.clone(), shape);
+    }
+    (meter.start)();
+    for (_, access) in LARGE_ROWS {
+        count_row(cluster, meter, connections * depth, |cluster| {
+            send(cluster, access, &mut keys.clone(), shape)
+        });
+    }
+}
+
+/// Reads keys from the last LSM level, which newer tables contain in another namespace.
+fn run_equal_keys(meter: &Meter) {
+    let options = LockstepOptions::new(1, Mode::Lww, STORAGE_PARTITION_BITS);
+    let cluster = &mut LockstepCluster::new(options, meter.set_counting);
+    let mut sets = cluster.key_sets::<TABLE_SETS>();
+    write_all(cluster, &sets);
+    cluster.flush();
+    cluster.idle(SETTLE_NANOS);
+    for _ in 0..EQUAL_KEYS_TABLES {
+        send(cluster, Access::PutElsewhere, &mut sets[0].clone(), FEW_DEPTH_16);
+        cluster.flush();
+    }
+    cluster.idle(SETTLE_NANOS);
+    let requests = FEW_DEPTH_16.connections * FEW_DEPTH_16.depth;
+    let records = TABLE_SETS * SET_KEYS + EQUAL_KEYS_TABLES * requests;
+    assert_eq!(cluster.stats().table_records, records as u64, "the tables are not merged");
+    cluster.assume_request_rate(REQUEST_RATE);
+    send(cluster, Access::Get, &mut sets[1], FEW_DEPTH_16);
+    (meter.start)();
+    count_row(cluster, meter, requests, |cluster| {
+        send(cluster, Access::Get, &mut sets[0], FEW_DEPTH_16)
+    });
+}
+
 /// Scans a table, right after writes that the replicas have not announced yet.
 fn run_scans(mode: Mode, meter: &Meter) {
-    let options = LockstepOptions { nodes: 3, mode, partition_bits: STORAGE_PARTITION_BITS };
+    let options = LockstepOptions::new(3, mode, STORAGE_PARTITION_BITS);
     let cluster = &mut LockstepCluster::new(options, meter.set_counting);
     let mut sets = cluster.key_sets::<2>();
     cluster.idle(START_NANOS);
@@ -235,8 +301,7 @@ fn run_scans(mode: Mode, meter: &Meter) {
 }
 
 fn run_storage(meter: &Meter) {
-    let partition_bits = STORAGE_PARTITION_BITS;
-    let options = LockstepOptions { nodes: 1, mode: Mode::Lww, partition_bits };
+    let options = LockstepOptions::new(1, Mode::Lww, STORAGE_PARTITION_BITS);
     let cluster = &mut LockstepCluster::new(options, meter.set_counting);
     let sets = cluster.key_sets::<TABLE_SETS>();
     write_all(cluster, &sets);
@@ -269,6 +334,7 @@ fn count_row(
         after.peer_messages - before.peer_messages,
         after.peer_bytes - before.peer_bytes,
         after.log_bytes - before.log_bytes,
+        after.log_syncs - before.log_syncs,
         after.read_bytes - before.read_bytes,
         after.written_bytes - before.written_bytes,
     ];

@@ -49,7 +49,7 @@ fn set_counting(is_counting: bool) -> bool {
     since.is_some()
 }
 
-fn end_row(units: u64, io: [u64; 5]) {
+fn end_row(units: u64, io: [u64; 6]) {
     send(ClientRequest::DumpStats);
     println!("{units} {} {}", ALLOCATIONS.take(), io.map(|it| it.to_string()).join(" "));
 }

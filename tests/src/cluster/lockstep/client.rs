@@ -1,4 +1,4 @@
-//! The clients of the lockstep cluster. They send the same requests as `annulus-bench`.
+//! The clients of the lockstep cluster. They send the requests of `annulus-bench`, without idempotency keys.
 //!
 //! Invariant: every request succeeds and every GET returns one value, or the run panics. An error is usually cheaper
 //! than a result, so it must not be counted as one.
@@ -17,8 +17,8 @@ use annulus_net::wire::scan::Scan;
 use annulus_net::wire::{Level, Operation, Put, Status, Ttl, WriteOptions};
 use annulus_node::metadata::namespaces::Mode;
 
-use super::NAMESPACE;
 use super::node::{Node, Protocol};
+use super::{DEFAULT_NAMESPACE, NAMESPACE};
 
 pub(crate) const KEY_SIZE: usize = 16;
 pub(crate) const VALUE_SIZE: usize = 100;
@@ -28,6 +28,8 @@ const TIMEOUT_NANOS: u64 = 1_000_000_000;
 pub(crate) enum Access {
     Get,
     Put,
+    /// A PUT of the same key in another namespace.
+    PutElsewhere,
     /// One page with all keys of the namespace, of which there must be `count`. It ignores its own key.
     Scan {
         flags: u16,
@@ -169,7 +171,7 @@ impl Clients {
                             let context = decode_write(body).expect("a valid reply").context;
                             self.keys[key.0].context = Some(context.to_vec());
                         }
-                        (Access::Put, _) => {}
+                        (Access::Put | Access::PutElsewhere, _) => {}
                         (Access::Scan { count, .. }, _) => {
                             let page = PageRef::decode(body, NAMESPACE).expect("a valid page");
                             assert_eq!((page.records.len(), page.next), (count, None));
@@ -186,7 +188,8 @@ impl Clients {
 
 fn request<'a>(access: Access, key: &'a Key, value: &'a [u8]) -> Outgoing<'a> {
     // The token is not sent.
-    let (token, namespace) = (Token::MIN, NAMESPACE);
+    let token = Token::MIN;
+    let namespace = if access == Access::PutElsewhere { DEFAULT_NAMESPACE } else { NAMESPACE };
     Outgoing::Operation(match access {
         Access::Scan { flags, .. } => {
             let range = namespace.placement_group().range();
@@ -208,7 +211,7 @@ fn request<'a>(access: Access, key: &'a Key, value: &'a [u8]) -> Outgoing<'a> {
             max_staleness_ms: 0,
             flags: OperationFlags::NO_CONTEXT,
         }),
-        Access::Put => Operation::Put(Put {
+        Access::Put | Access::PutElsewhere => Operation::Put(Put {
             token,
             namespace,
             key: &key.bytes,

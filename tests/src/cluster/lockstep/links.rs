@@ -60,7 +60,7 @@ impl FramedLinks {
                 next_node: node_count + 1,
                 node: identity.node,
                 shard: 0,
-                shard_count: 1,
+                shard_count: identity.shard_count,
                 life: BOOT_EPOCH,
                 boots: BootInfo::default(),
                 options: PeerOptions::default(),
@@ -97,6 +97,12 @@ impl FramedLinks {
                 dialer.fill_output(out, usize::MAX);
             }
         }
+    }
+
+    /// The position of a node for which there are bytes.
+    pub(super) fn next_receiver(&self) -> Option<usize> {
+        let link = self.outgoing.iter().find(|it| !it.out.is_empty())?;
+        Some(link.dialer.target().node.0 as usize - 1)
     }
 
     /// Does the work of the network: moves the bytes for the other node to its input.

@@ -79,6 +79,7 @@ impl Node {
     /// Starts a node on a new disk, whose operations run on `disks`.
     pub(super) fn open(
         node: u32,
+        shard_count: u32,
         schema: &Schema,
         disks: &SimExecutor,
         set_counting: fn(bool) -> bool,
@@ -96,7 +97,7 @@ impl Node {
             cluster: CLUSTER,
             node: origin_of(node),
             shard: 0,
-            shard_count: 1,
+            shard_count,
             hash_seed: HASH_SEED,
             partition_bits: map.partition_bits,
             created: runtime.true_wall(),
@@ -129,7 +130,7 @@ impl Node {
 
     pub(super) fn dial(&mut self, other: &mut Node, now: Instant) {
         self.links.dial(&mut other.links, now);
-        self.server.peer_up(other.server.topology().own(), 1);
+        self.server.peer_up(other.server.topology().own(), other.server.map().count());
         self.woken.wake_by_ref();
     }
 
@@ -257,7 +258,7 @@ async fn open_server(
     let welcome = Welcome {
         version: VERSION,
         partition_bits: u8::try_from(identity.partition_bits).expect("at most 19"),
-        shard_count: 1,
+        shard_count: identity.shard_count,
         shard: 0,
         node: identity.node,
         features: FEATURE_NO_CONTEXT | FEATURE_ONCE,
@@ -273,7 +274,7 @@ async fn open_server(
     let (schema, monitor) = (services.shared_schema(), Rc::clone(&services.monitor));
     let options = ShardServerOptions {
         facts: ServerInfo { welcome, options: ConnectionOptions::default(), gate: None },
-        map: ShardMap::new(0, 1, identity.partition_bits),
+        map: ShardMap::new(0, identity.shard_count, identity.partition_bits),
         secret: SECRET,
         schema: Rc::clone(&schema),
         message_memory: 64 << 20,
@@ -321,11 +322,12 @@ impl Wires for Sockets {
     }
 }
 
-/// The mesh of a node with one shard.
+/// The mesh of a node whose other shards do not run.
 struct NoMesh;
 
 impl Peers for NoMesh {
     fn send(&mut self, _shard: u32, message: Message) -> Result<(), Message> {
-        Err(message)
+        assert!(!matches!(message, Message::Request { .. }), "all keys are on the first shard");
+        Ok(())
     }
 }

@@ -55,7 +55,9 @@ impl RedisClients {
         let arguments: &[&[u8]] = match access {
             Access::Get => &[b"GET", key],
             Access::Put => &[b"SET", key, &value],
-            Access::Scan { .. } => unreachable!("scans use the native protocol"),
+            Access::PutElsewhere | Access::Scan { .. } => {
+                unreachable!("these use the native protocol")
+            }
         };
         // A command has the form of a reply with a list of strings.
         let mut command = Reply { out, is_resp3: false };
@@ -73,7 +75,9 @@ impl RedisClients {
                 let after = match unanswered.pop_front().expect("the command was sent") {
                     Access::Get => rest.strip_prefix(b"$").and_then(after_value),
                     Access::Put => rest.strip_prefix(b"+OK\r\n"),
-                    Access::Scan { .. } => unreachable!("scans use the native protocol"),
+                    Access::PutElsewhere | Access::Scan { .. } => {
+                        unreachable!("these use the native protocol")
+                    }
                 };
                 rest = after.unwrap_or_else(|| panic!("unexpected reply: {}", rest.escape_ascii()));
             }

@@ -58,6 +58,12 @@ struct TableMemory {
     cache: f64,
 }
 
+/// The CPU seconds of a request on all nodes together, as measured with three nodes and with nine.
+struct RequestCpu {
+    lone: [f64; 2],
+    pipelined: [f64; 2],
+}
+
 /// How many nodes one resource needs.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Need {
@@ -94,14 +100,14 @@ const RESTORE_WRITE_SHARE: f64 = 0.75;
 const BACKUP_BYTES_PER_SECOND: f64 = 190e6;
 /// One `annulus restore` process reads this much.
 const RESTORE_BYTES_PER_SECOND: f64 = 100e6;
-/// CPU seconds for each restored byte of a replica, besides [`WRITE_CPU`] for each record. The trial with 30 GB used
-/// 18.6 s/GB in total, including compaction.
+/// CPU seconds for each restored byte and record of a replica. The trial with 30 GB used 18.6 s/GB in total, including
+/// compaction.
 const RESTORE_CPU_PER_BYTE: f64 = 15.5e-9;
+const RESTORE_CPU_PER_RECORD: f64 = 9.8e-6 / 3.0;
 
-/// CPU time of a read and of a write over all three replicas, in seconds, measured with three nodes on a
-/// two-core machine. A second machine measured 21.0 and 5.0 us per read, and 22.8 and 8.7 us per write.
-const READ_CPU: (f64, f64) = (22e-6, 7.1e-6);
-const WRITE_CPU: (f64, f64) = (22e-6, 9.8e-6);
+/// Of a quorum read from memory, and of a durable write to three replicas.
+const READ_CPU: RequestCpu = RequestCpu { lone: [36e-6, 46e-6], pipelined: [8.3e-6, 15e-6] };
+const WRITE_CPU: RequestCpu = RequestCpu { lone: [74e-6, 87e-6], pipelined: [14e-6, 28e-6] };
 /// More CPU time where a read needs the disk.
 const DISK_READ_CPU: f64 = 8e-6;
 /// Part of a core, a disk or a network that may be in use at the peak: latencies rise steeply above.
@@ -148,6 +154,15 @@ fn write_amplification(record: f64, ratio: f64) -> f64 {
 /// Records in upper tables for each key.
 fn upper_records(ratio: f64) -> f64 {
     UPPER_RECORDS * (ratio / RATIO_BASE).min(1.0) + (ratio - RATIO_BASE).max(0.0)
+}
+
+impl RequestCpu {
+    /// With more nodes, fewer requests share a message. A lone request shares few already with nine nodes, and a
+    /// pipelined one costs at most as much.
+    fn seconds(&self, nodes: f64, demand: &Demand) -> f64 {
+        let line = |[three, nine]: [f64; 2]| three + (nine - three) * (nodes - 3.0).max(0.0) / 6.0;
+        line(if demand.is_pipelined { self.pipelined } else { self.lone }).min(self.lone[1])
+    }
 }
 
 impl TableMemory {
@@ -207,18 +222,6 @@ impl Demand {
         let upper = upper_records(fixed_ratio.unwrap_or(RATIO_BASE));
         let (on_disk, pinned) =
             (self.table_bytes(upper), self.filter_and_index_bytes(upper, sectors));
-        let by_depth = |(one, many): (f64, f64)| if self.is_pipelined { many } else { one };
-        // More nodes have more cache, and read less from disk.
-        let nodes = |nodes: f64| {
-            let cache = nodes * table_memory.cache_beside(pinned / nodes);
-            let misses = (1.0 - cache / stored.max(1.0)).clamp(0.0, 1.0);
-            // At `quorum`, the replicas that only return a digest read the record too.
-            let from_disk = self.reads * misses * ((self.copies / 2.0).floor() + 1.0);
-            let cpu = self.reads * by_depth(READ_CPU)
-                + self.writes * by_depth(WRITE_CPU) * self.copies / 3.0
-                + from_disk * DISK_READ_CPU;
-            (cpu, from_disk)
-        };
         let need = |resource, needed: f64, total: String| {
             #[expect(
                 clippy::cast_possible_truncation,
@@ -231,7 +234,11 @@ impl Demand {
         let disk = on_disk / (machine.disk * FULL);
         let memory = pinned / table_memory.resident_max();
         let least = disk.max(memory).max(self.copies);
-        let (cpu, from_disk) = nodes(least);
+        // More nodes have more cache, and read less from disk.
+        let cache = least * table_memory.cache_beside(pinned / least);
+        let misses = (1.0 - cache / stored.max(1.0)).clamp(0.0, 1.0);
+        // At `quorum`, the replicas that only return a digest read the record too.
+        let from_disk = self.reads * misses * ((self.copies / 2.0).floor() + 1.0);
         let ratio =
             fixed_ratio.unwrap_or_else(|| self.automatic_ratio(machine, least.ceil(), sectors));
         let written =
@@ -241,7 +248,6 @@ impl Demand {
         let sent = self.reads * (self.record + 3.0 * FRAME)
             + self.writes * (self.copies * (self.record + FRAME) + FRAME);
         let mut needs = vec![
-            need("cores", cpu / (machine.cores * BUSY), format!("{:.0} busy cores", cpu)),
             need("disk space", disk, format!("{:.1} TB", on_disk / 1e12)),
             need("memory for filters and indexes", memory, format!("{:.0} GB", pinned / 1e9)),
             need(
@@ -256,6 +262,16 @@ impl Demand {
             ),
             need("network", sent / (machine.network * BUSY), format!("{:.1} GB/s", sent / 1e9)),
         ];
+        // The CPU time rises with the size of the cluster, up to a limit, and may then require more nodes.
+        let mut size = needs.iter().map(|it| it.nodes).max().unwrap_or_default();
+        loop {
+            let cpu = self.request_cores(size as f64) + from_disk * DISK_READ_CPU;
+            let cores = need("cores", cpu / (machine.cores * BUSY), format!("{cpu:.0} busy cores"));
+            if cores.nodes <= size {
+                break needs.insert(0, cores);
+            }
+            size = cores.nodes;
+        }
         needs.sort_by_key(|need| std::cmp::Reverse(need.nodes));
         needs
     }
@@ -303,8 +319,7 @@ impl Demand {
         let process = |rate: f64| (limit, processes * rate * expansion);
         let networks = (network.0, processes * network.1);
         let writes = ("disk writes", nodes * restored * expansion);
-        // A restore writes each record as a pipelining client does.
-        let record_cpu = WRITE_CPU.1 / 3.0 + self.record * RESTORE_CPU_PER_BYTE;
+        let record_cpu = RESTORE_CPU_PER_RECORD + self.record * RESTORE_CPU_PER_BYTE;
         let records = nodes * machine.cores * BUSY / record_cpu;
         let loading = ("cores", records * self.table_bytes_per_key(UPPER_RECORDS));
         vec![
@@ -316,6 +331,12 @@ impl Demand {
                 &[process(RESTORE_BYTES_PER_SECOND), networks, writes, loading],
             ),
         ]
+    }
+
+    /// The cores that the requests keep busy in a cluster of this size, apart from disk reads.
+    fn request_cores(&self, nodes: f64) -> f64 {
+        self.reads * READ_CPU.seconds(nodes, self)
+            + self.writes * WRITE_CPU.seconds(nodes, self) * self.copies / 3.0
     }
 
     /// The ratio that this many nodes choose.
@@ -384,9 +405,27 @@ mod tests {
     fn plan_matches_the_manuals_worked_example() {
         let needs = demand().needs(&MACHINE);
         let nodes = |resource| needs.iter().find(|it| it.resource == resource).unwrap().nodes;
-        assert_eq!((needs[0].resource, needs[0].nodes), ("memory for filters and indexes", 29));
+        assert_eq!([needs[0].nodes, nodes("memory for filters and indexes")], [29, 29]);
         let others = ["disk space", "cores", "disk reads", "disk writes", "network"].map(nodes);
-        assert_eq!(others, [15, 17, 26, 10, 8]);
+        assert_eq!(others, [15, 29, 26, 10, 8]);
+    }
+
+    #[test]
+    fn cores_are_planned_at_the_cost_of_the_resulting_cluster() {
+        let cores = |writes, data| {
+            let demand = Demand { reads: 0.0, writes, data, is_pipelined: true, ..demand() };
+            let needs = Demand { record: 100.0, ..demand }.needs(&Machine {
+                disk_writes: 1e12,
+                network: 1e12,
+                ..MACHINE
+            });
+            let cores = needs.into_iter().find(|it| it.resource == "cores").unwrap();
+            (cores.nodes, cores.total)
+        };
+        assert_eq!(cores(4e6, 1e9), (3, "56 busy cores".into()));
+        assert_eq!(cores(7e6, 1e9), (9, "196 busy cores".into()));
+        // The data alone requires a cluster in which pipelining saves nothing.
+        assert_eq!(cores(1e6, 100e12), (4, "87 busy cores".into()));
     }
 
     #[test]

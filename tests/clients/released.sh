@@ -93,6 +93,8 @@ go_tests_and_examples() {
     mkdir manual
     code_blocks go "$docs/go.md" >manual/main.go
     export GOPROXY=off
+    # As in the manual. This raises the module's version of Go to that of the driver.
+    go get "$GO_MODULE@v0.0.0"
     go build -o programs/ ./...
     ANNULUS_BIN=$annulus go test -vet=off -count=1 -timeout=10m -skip "$skipped" -v . >log || { cat log && exit 1; }
     if grep -B 1 -e '--- SKIP' log; then exit 1; fi

@@ -14,6 +14,12 @@ pub(crate) fn parse_count(text: &str) -> Result<u64, InvalidCount> {
     count.ok_or(InvalidCount)
 }
 
+/// Parses a rate, which is a count or any decimal number.
+pub(crate) fn parse_rate(text: &str) -> Result<f64, &'static str> {
+    let count = || parse_count(text).map(|it| it as f64);
+    text.parse().or_else(|_| count()).map_err(|_| "expected a number, such as 0.5, 2500 or 100k")
+}
+
 /// A cell of a table in microseconds. From 10 ms, it has a unit of its own.
 pub(crate) fn latency_cell(micros: f64) -> String {
     if micros < 10_000.0 {
@@ -36,6 +42,12 @@ mod tests {
         for text in ["", "M", "-1", "1.5M", "1MiB", "1kk", "99999999999G"] {
             assert!(parse_count(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn rates_are_counts_or_fractions() {
+        assert_eq!(["0.5", "1e3", "2k"].map(parse_rate), [Ok(0.5), Ok(1e3), Ok(2e3)]);
+        assert!(parse_rate("fast").is_err());
     }
 
     #[test]

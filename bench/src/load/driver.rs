@@ -4,7 +4,7 @@
 
 mod calls;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,6 +27,8 @@ use crate::verify::VersionLog;
 
 /// Interval at which the driver's view of the nodes is read.
 const NODES_INTERVAL: Duration = Duration::from_millis(10);
+/// Under load, the driver also avoids healthy nodes for a moment. A node is lost only if it stays down this long.
+const LOSS_MIN: Duration = Duration::from_millis(250);
 
 /// How the clients of a run connect, and what they request.
 #[derive(Clone, Debug)]
@@ -76,7 +78,7 @@ fn drive(
     version_log: &mut Option<&mut VersionLog>,
 ) -> io::Result<()> {
     let (load, waker) = (source.load, Waker::from(Arc::new(Unpark(thread::current()))));
-    let mut nodes = NodeWatch { down: BTreeSet::new(), next_check: now() };
+    let mut nodes = NodeWatch { down: BTreeMap::new(), checked: now() };
     let (mut ready, mut follow, mut silent_since) = (VecDeque::new(), Vec::new(), None);
     loop {
         load.progress.answered.store(report.all.len(), Ordering::Relaxed);
@@ -139,31 +141,71 @@ impl Wake for Unpark {
 
 /// Reports when the driver begins and ceases to count a node as down.
 struct NodeWatch {
-    down: BTreeSet<OriginId>,
-    next_check: Instant,
+    /// Since when each node has been down.
+    down: BTreeMap<OriginId, Instant>,
+    checked: Instant,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Change {
+    LostAt(Instant),
+    Returned,
 }
 
 impl NodeWatch {
     fn check(&mut self, client: &Client, report: &mut Report, time: Instant) {
-        if time < self.next_check {
+        if time < self.checked + NODES_INTERVAL {
             return;
         }
-        self.next_check = time + NODES_INTERVAL;
-        let down = BTreeSet::from_iter(client.nodes_down());
-        for node in down.symmetric_difference(&self.down) {
+        for (node, change) in self.update(&client.nodes_down(), time) {
             let known = client
                 .welcome()
-                .and_then(|it| Some(it.nodes.iter().find(|it| it.id == *node)?.address.clone()));
+                .and_then(|it| Some(it.nodes.iter().find(|it| it.id == node)?.address.clone()));
             let address = known.unwrap_or_else(|| format!("node {}", node.0));
-            match down.contains(node) {
-                true => report.node_lost(
-                    address,
-                    &io::Error::other("the driver counts it as down"),
-                    time,
-                ),
-                false => report.node_reached(address, time),
+            match change {
+                Change::LostAt(since) => {
+                    report.node_lost(
+                        address,
+                        &io::Error::other("the driver counts it as down"),
+                        since,
+                    );
+                }
+                Change::Returned => report.node_reached(address, time),
             }
         }
-        self.down = down;
+    }
+
+    fn update(&mut self, down: &[OriginId], time: Instant) -> Vec<(OriginId, Change)> {
+        let (before, mut changes) = (std::mem::replace(&mut self.checked, time), Vec::new());
+        self.down.retain(|node, since| {
+            let (was_lost, is_down) = (before >= *since + LOSS_MIN, down.contains(node));
+            if was_lost && !is_down {
+                changes.push((*node, Change::Returned));
+            } else if !was_lost && is_down && time >= *since + LOSS_MIN {
+                changes.push((*node, Change::LostAt(*since)));
+            }
+            is_down
+        });
+        for node in down {
+            self.down.entry(*node).or_insert(time);
+        }
+        changes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_lasting_outage_is_a_loss_and_counts_from_its_start() {
+        let (start, slow, dead) = (now(), OriginId(1), OriginId(2));
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut watch = NodeWatch { down: BTreeMap::new(), checked: start };
+        assert_eq!(watch.update(&[slow, dead], at(10)), []);
+        assert_eq!(watch.update(&[dead], at(150)), []);
+        assert_eq!(watch.update(&[slow, dead], at(300)), [(dead, Change::LostAt(at(10)))]);
+        assert_eq!(watch.update(&[dead], at(600)), []);
+        assert_eq!(watch.update(&[], at(900)), [(dead, Change::Returned)]);
     }
 }

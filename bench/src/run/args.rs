@@ -94,7 +94,7 @@ pub struct RunArgs {
     #[arg(long, default_value_t = 1)]
     pub(super) depth: usize,
     /// Requests per second, sent on a fixed schedule regardless of responses (open loop).
-    #[arg(long)]
+    #[arg(long, value_parser = crate::counts::parse_rate)]
     pub(super) rate: Option<f64>,
     /// Deadline of each request, counted from when it was due. Replies within it are the goodput; requests
     /// that cannot be sent in time count as not started.

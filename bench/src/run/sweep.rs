@@ -36,7 +36,7 @@ pub(crate) struct SweepArgs {
     #[arg(long, default_value_t = 1.5)]
     factor: f64,
     /// Stop at this rate, even if it meets the target.
-    #[arg(long)]
+    #[arg(long, value_parser = crate::counts::parse_rate)]
     max_rate: Option<f64>,
     /// Number of times to halve the gap between the highest rate that met the target and the lowest that
     /// missed it.

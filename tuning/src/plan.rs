@@ -405,7 +405,8 @@ mod tests {
     fn plan_matches_the_manuals_worked_example() {
         let needs = demand().needs(&MACHINE);
         let nodes = |resource| needs.iter().find(|it| it.resource == resource).unwrap().nodes;
-        assert_eq!([needs[0].nodes, nodes("memory for filters and indexes")], [29, 29]);
+        assert_eq!((needs[0].resource, needs[0].nodes), ("cores", 29));
+        assert_eq!((needs[1].resource, needs[1].nodes), ("memory for filters and indexes", 29));
         let others = ["disk space", "cores", "disk reads", "disk writes", "network"].map(nodes);
         assert_eq!(others, [15, 29, 26, 10, 8]);
     }

@@ -40,6 +40,7 @@ use annulus_net::wire::{
 };
 
 use self::writers::Writers;
+use crate::clock::now;
 use crate::items::ItemLayout;
 use crate::target::{Reply, Target, Write};
 
@@ -747,14 +748,6 @@ impl Target for Annulus {
         self.send_backlog(out, done);
         Ok(())
     }
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "idempotency keys follow the server's clock; this is no shard"
-)]
-fn now() -> std::time::Instant {
-    std::time::Instant::now()
 }
 
 /// Whether a server accepts keys and values of this size.

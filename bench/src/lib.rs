@@ -6,6 +6,7 @@ mod backend;
 #[cfg(feature = "uring")]
 mod bare;
 pub mod cli;
+mod clock;
 pub mod compare;
 mod counts;
 #[cfg(feature = "uring")]

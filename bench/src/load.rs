@@ -28,12 +28,13 @@ use std::net::SocketAddr;
 use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use annulus_net::client::Tls;
 use mio::{Events, Poll};
 
 use crate::accuracy::{Delays, ThreadTime};
+use crate::clock::now;
 use crate::expiry::Expiries;
 use crate::keys::{Distribution, Stripe};
 use crate::report::Report;
@@ -390,12 +391,6 @@ fn sleep(poll: &Poll, time: Duration) {
 #[expect(clippy::disallowed_methods, reason = "a load generator measures time; it is no shard")]
 fn wall() -> SystemTime {
     SystemTime::now()
-}
-
-/// Reads the monotonic clock, which all latencies use.
-#[expect(clippy::disallowed_methods, reason = "a load generator measures time; it is no shard")]
-fn now() -> Instant {
-    Instant::now()
 }
 
 #[cfg(test)]

@@ -386,7 +386,7 @@ mod tests {
     #[test]
     fn outage_is_a_shaded_gap_and_never_a_low_latency() {
         let (mut report, begin) =
-            (Report::new(crate::report::Timeline::Bounded), crate::run::now());
+            (Report::new(crate::report::Timeline::Bounded), crate::clock::now());
         let at = |step: u32| begin + Duration::from_millis(250) * step;
         report.begin(begin);
         for step in [0, 2, 3, 4] {
@@ -406,7 +406,7 @@ mod tests {
 
     #[test]
     fn lost_node_is_marked_on_both_time_lines() {
-        let (mut report, begin) = (Report::default(), crate::run::now());
+        let (mut report, begin) = (Report::default(), crate::clock::now());
         let at = |millis| begin + Duration::from_millis(millis);
         report.begin(begin);
         (0..2000).for_each(|it| report.done(Kind::Read, Duration::from_millis(1), at(it), true));

@@ -21,7 +21,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use clap::ValueEnum as _;
 use serde::Serialize;
@@ -29,6 +29,7 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::accuracy::{Accuracy, CoreTimes, Waiting, Warning};
 use crate::backend::Backend;
+use crate::clock::now;
 use crate::limits::{Limits, Loop, Multiple};
 use crate::load::{Load, Until};
 use crate::page;
@@ -128,11 +129,6 @@ fn exit_code(summary: &Summary) -> u8 {
     } else {
         0
     }
-}
-
-#[expect(clippy::disallowed_methods, reason = "a load generator measures time; it is no shard")]
-pub(crate) fn now() -> Instant {
-    Instant::now()
 }
 
 #[expect(clippy::disallowed_methods, reason = "a page says when it was measured")]

@@ -19,8 +19,8 @@ use io_uring::types::Fixed;
 
 use super::ring::{self, PAGE_SIZE};
 use super::{Sample, with_core_wait};
+use crate::clock::now;
 use crate::report::{histogram, latency};
-use crate::run::now;
 
 const MIB: u64 = 1 << 20;
 const BLOCK_SIZE: u32 = 4096;

@@ -27,10 +27,11 @@ use super::cluster::{self, Durability, Encryption, Layout, Mode, cassandra};
 use super::file_error;
 use super::process::{failed, pause_until};
 use super::server::{ANNULUS, CASSANDRA, ETCD, Kind, Memory, Program, Replication, Server, find};
+use crate::clock::now;
 use crate::page::chart::grouped;
 use crate::page::comparison::Role;
 use crate::run::{
-    Failed, catch_interrupt, catch_termination, check_paths, is_interrupted, now, usage_error,
+    Failed, catch_interrupt, catch_termination, check_paths, is_interrupted, usage_error,
 };
 use crate::terminal::{escape, print_message};
 use event::Event;

@@ -12,7 +12,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::words;
-use crate::run::{Failed, is_interrupted, now, shell_line};
+use crate::clock::now;
+use crate::run::{Failed, is_interrupted, shell_line};
 
 const POLL: Duration = Duration::from_millis(100);
 pub(super) const START_TIME_MAX: Duration = Duration::from_secs(60);

@@ -20,8 +20,9 @@ use super::process::{
 };
 use super::{MIB, file_error, words};
 use crate::backend::Backend;
+use crate::clock::now;
 use crate::page::comparison::{Role, ServerInfo};
-use crate::run::{Failed, now, usage_error};
+use crate::run::{Failed, usage_error};
 use crate::terminal::print_message;
 use crate::usage;
 

@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn interval_is_complete_when_every_thread_has_left_it_or_ended() {
-        let begin = crate::run::now();
+        let begin = crate::clock::now();
         let at = |millis| begin + Duration::from_millis(millis);
         let (mut collector, mut recorders) = Collector::new(2, begin);
         recorders.iter_mut().for_each(|it| it.current.record(Kind::Write, 5_000, 1));

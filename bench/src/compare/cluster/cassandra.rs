@@ -8,10 +8,11 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
 use super::{CERTIFICATE, KEY, Layout, Mode, variant};
+use crate::clock::now;
 use crate::compare::process::{Process, failed, free_ports, pause, retry};
 use crate::compare::server::{NodePorts, Server, Variant};
 use crate::compare::words;
-use crate::run::{Failed, now};
+use crate::run::Failed;
 use crate::terminal::print_message;
 use crate::usage;
 

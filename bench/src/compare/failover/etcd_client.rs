@@ -23,8 +23,8 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::REQUEST_TIMEOUT;
+use crate::clock::now;
 use crate::etcd::Etcd;
-use crate::run::now;
 use crate::target::{Reply, Target as _, Write};
 
 const DELAY_MIN: Duration = Duration::from_millis(2);

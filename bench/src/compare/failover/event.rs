@@ -10,9 +10,10 @@ use clap::ValueEnum;
 
 use super::Testbed;
 use super::sandbox::Sandbox;
+use crate::clock::now;
 use crate::compare::process::{Process, failed, pause_until, retry};
 use crate::compare::server::NodePorts;
-use crate::run::{Failed, now};
+use crate::run::Failed;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Event {

@@ -182,7 +182,7 @@ impl Outcomes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::now;
+    use crate::clock::now;
 
     #[test]
     fn outcome_counts_the_requests_that_overlap_the_window() {

@@ -14,12 +14,13 @@ use futures_util::{StreamExt as _, TryStreamExt as _, future, stream};
 use super::cassandra_client::CassandraClient;
 use super::etcd_client::EtcdClient;
 use super::{REQUEST_TIMEOUT, is_etcd};
+use crate::clock::now;
 use crate::compare::cluster::cassandra;
 use crate::compare::process::{START_TIME_MAX, failed, isolated_command, retry};
 use crate::compare::server::Server;
 use crate::compare::words;
 use crate::keys::mix;
-use crate::run::{Failed, is_interrupted, now, other_tls_config};
+use crate::run::{Failed, is_interrupted, other_tls_config};
 
 const KEYS: u64 = 2_000;
 const VALUE_SIZE: usize = 100;

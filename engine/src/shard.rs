@@ -433,8 +433,11 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         // A clean close does not restore writes that an earlier boot epoch may have lost: their
         // sequences must not be reissued in the next one. Without other replicas (`alone`) they do
         // not count as missing, but may be lost all the same.
+        // The same holds for a reserved version, whose write other replicas may have.
+        let is_alone = self.state.options.alone && self.state.shared_groups.get() == 0;
+        let is_decided = is_alone || !self.state.reserved.borrow().has_open();
         let closed = match self.lost_in_crash_after() {
-            None if self.log_voids().await => self.state.log.close().await,
+            None if is_decided && self.log_voids().await => self.state.log.close().await,
             _ => {
                 let ceiling = self.state.versions.borrow().ceiling();
                 self.state.log.close_with(ceiling).await

@@ -11,7 +11,7 @@ const LINES_MAX: &[(&str, usize)] = &[
     ("cluster/", 25_700),
     ("cluster/backup/", 17_300),
     ("cluster/node/", 71_400),
-    ("engine/", 42_700),
+    ("engine/", 42_800),
     ("engine/model/", 4_400),
     ("net/", 6_300),
     ("net/client/", 18_300),

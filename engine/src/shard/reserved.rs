@@ -4,9 +4,10 @@
 //! Invariant: timestamps and sequences of an origin increase together, as those of plain writes do,
 //! because both are drawn in one step. Each version ends as a write or is voided, and until that is
 //! visible, no promise of this shard ("no own write at or below this timestamp is missing") covers
-//! its timestamp. If the log does not accept a void, it is retried later.
+//! its timestamp. If the log does not accept a void, it is retried later. Other replicas may have the
+//! write of an undecided version, so a shard that closes with one leaves a gap, as a crash does.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::{Shard, ShardState};
 use crate::disk::Disk;
@@ -38,6 +39,8 @@ enum ReservationState {
 pub(crate) struct Reserved {
     /// Sorted by timestamp, which is the order in which they are drawn.
     versions: VecDeque<(Timestamp, ReservationState)>,
+    /// Those that may stay undecided for long. They hold back the shard's promise, but not its clock.
+    parked: BTreeMap<Timestamp, ReservationState>,
     /// The versions whose void is not in the log yet.
     late: BTreeSet<Timestamp>,
     /// Undecided versions at the time of a split, and the half that will not get them.
@@ -62,11 +65,36 @@ impl Reserved {
         None
     }
 
+    /// The same among the parked versions.
+    #[inline]
+    fn oldest_parked(&mut self, visible: Lsn) -> Option<Timestamp> {
+        if self.parked.is_empty() {
+            return None;
+        }
+        self.parked.retain(|_, it| !matches!(it, ReservationState::Ends(lsn) if *lsn <= visible));
+        self.parked.keys().next().copied()
+    }
+
+    fn park(&mut self, stamp: Timestamp) {
+        // Otherwise it was drawn before the shard was reopened.
+        if let Ok(at) = self.position(stamp) {
+            self.parked.extend(self.versions.remove(at));
+        }
+    }
+
+    fn all(&self) -> impl Iterator<Item = (Timestamp, ReservationState)> {
+        self.versions.iter().copied().chain(self.parked.iter().map(|(stamp, it)| (*stamp, *it)))
+    }
+
     fn set(&mut self, stamp: Timestamp, state: ReservationState) {
         if matches!(state, ReservationState::Void(..)) {
             self.late.insert(stamp);
         } else if !self.late.is_empty() {
             self.late.remove(&stamp);
+        }
+        if let Some(parked) = self.parked.get_mut(&stamp) {
+            *parked = state;
+            return;
         }
         if self.versions.back().is_none_or(|(last, _)| *last < stamp) {
             return self.versions.push_back((stamp, state));
@@ -82,11 +110,17 @@ impl Reserved {
         self.versions.binary_search_by_key(&stamp, |(stamp, _)| *stamp)
     }
 
+    /// Whether a version has ended neither as a write nor as a void.
+    pub(super) fn has_open(&self) -> bool {
+        self.all().any(|(_, state)| matches!(state, ReservationState::Open(..)))
+    }
+
     /// The oldest version whose void is not in the log yet.
     fn first_late(&self) -> Option<(Timestamp, Token, Dot)> {
         let stamp = *self.late.first()?;
-        match self.position(stamp).map(|at| self.versions[at].1) {
-            Ok(ReservationState::Void(token, dot)) => Some((stamp, token, dot)),
+        let listed = || Some(&self.versions[self.position(stamp).ok()?].1);
+        match self.parked.get(&stamp).or_else(listed) {
+            Some(&ReservationState::Void(token, dot)) => Some((stamp, token, dot)),
             _ => unreachable!("a version is late only while it is to be voided"),
         }
     }
@@ -98,9 +132,9 @@ impl Reserved {
         let known = known
             .into_iter()
             .flat_map(|(whole, stamp, dot)| whole.parts(1).map(move |part| (part, stamp, dot)));
-        let out = self.versions.iter().filter_map(|(stamp, fate)| match fate {
+        let out = self.all().filter_map(|(stamp, fate)| match fate {
             ReservationState::Open(token, dot) | ReservationState::Void(token, dot) => {
-                Some((PartitionId(token.partition(bits).0 ^ 1), *stamp, *dot))
+                Some((PartitionId(token.partition(bits).0 ^ 1), stamp, dot))
             }
             ReservationState::Ends(_) | ReservationState::Span => None,
         });
@@ -109,7 +143,7 @@ impl Reserved {
 }
 
 impl<D: Disk, R: Runtime> ShardState<D, R> {
-    /// Limits a timestamp to below those of all undecided versions.
+    /// Limits a timestamp to below those of all undecided versions that are not parked.
     pub(super) fn held_back(&self, stamp: Timestamp) -> Timestamp {
         match self.reserved.borrow_mut().oldest(self.log.visible()) {
             Some(oldest) => stamp.min(Timestamp(oldest.0 - 1)),
@@ -190,6 +224,22 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let lsn = self.merge_as(kind, record, wall)?;
         self.state.reserved.borrow_mut().set(record.timestamp, ReservationState::Ends(lsn));
         Ok(lsn)
+    }
+
+    /// Declares that other replicas may have the write of a [reserved version](Shard::reserve_version), which this shard
+    /// will not append. Until it is voided, [`Shard::clock_now`] passes it, but [`Shard::complete_up_to`] does not.
+    #[doc(hidden)]
+    pub fn park_reserved(&self, stamp: Timestamp) {
+        self.state.reserved.borrow_mut().park(stamp);
+    }
+
+    /// `Some` while a version is parked: a timestamp below all such versions.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn parked_after(&self) -> Option<Timestamp> {
+        let oldest = self.state.reserved.borrow_mut().oldest_parked(self.state.log.visible());
+        oldest.map(|it| Timestamp(it.0 - 1))
     }
 
     /// Declares that no write has this version: immediately, or as soon as the log accepts it.
@@ -320,6 +370,20 @@ mod tests {
         reserved.set(Timestamp(5), ReservationState::Ends(Lsn(2)));
         assert_eq!(reserved.oldest(Lsn(1)), Some(Timestamp(5)));
         assert_eq!(reserved.oldest(Lsn(2)), Some(Timestamp(9)));
+    }
+
+    #[test]
+    fn parked_version_lets_later_ones_leave_the_list_and_ends_with_its_void() {
+        let (mut reserved, token, dot) = (Reserved::default(), Token::MIN, Dot::default());
+        reserved.set(Timestamp(5), ReservationState::Open(token, dot));
+        reserved.set(Timestamp(7), ReservationState::Ends(Lsn(1)));
+        reserved.park(Timestamp(5));
+        assert_eq!((reserved.oldest(Lsn(1)), reserved.versions.len()), (None, 0));
+        assert!(reserved.has_open());
+        reserved.set(Timestamp(5), ReservationState::Void(token, dot));
+        assert_eq!(reserved.first_late(), Some((Timestamp(5), token, dot)));
+        reserved.set(Timestamp(5), ReservationState::Ends(Lsn(2)));
+        assert_eq!([1, 2].map(|it| reserved.oldest_parked(Lsn(it))), [Some(Timestamp(5)), None]);
     }
 
     #[test]

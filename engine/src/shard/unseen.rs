@@ -69,6 +69,19 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         self.state.memory.borrow().get(token, namespace, key).is_some()
     }
 
+    /// Whether a memtable has a record of the key that is stamped above `floor`.
+    #[inline]
+    #[must_use]
+    pub fn has_in_memtable_above(
+        &self,
+        token: Token,
+        namespace: NamespaceId,
+        key: &[u8],
+        floor: Timestamp,
+    ) -> bool {
+        self.state.memory.borrow().get(token, namespace, key).is_some_and(|it| it.timestamp > floor)
+    }
+
     /// Passes the key's record to `visit` if it is in a memtable, and newer than all tables.
     #[inline]
     pub fn probe_memtables<T>(

@@ -312,7 +312,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     pub fn complete_up_to(&self, wall: WallMicros) -> Timestamp {
         let visible = self.state.log.visible();
         let unsettled = self.state.unsettled.borrow_mut().oldest(visible);
-        match unsettled {
+        let complete = match unsettled {
             // Its ceiling may not be durable either: after a crash it could be lost with the write.
             Some(oldest) => {
                 let mut versions = self.state.versions.borrow_mut();
@@ -321,7 +321,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 self.state.held_back(below)
             }
             None => self.clock_now(wall),
-        }
+        };
+        self.parked_after().map_or(complete, |it| it.min(complete))
     }
 
     /// How long an acknowledged write may wait for its sync, in ms; 0 if it is synced first.

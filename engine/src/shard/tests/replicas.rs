@@ -120,6 +120,25 @@ fn refused_write_and_clean_restart_leave_no_gap() {
 }
 
 #[test]
+fn close_with_an_undecided_version_never_issues_its_sequence_again() {
+    // The first node of a cluster has started alone.
+    for has_started_alone in [false, true] {
+        let (mut world, token) = (replicated(), Token::of_key(b"k", 3));
+        world.options.alone = has_started_alone;
+        let shard = world.open();
+        world.put(&shard, "k", b"1");
+        shard.note_shared(partition_of("k").placement_group(shard.partition_bits()));
+        let wall = world.executor.runtime().wall();
+        let (_, dot) = shard.reserve_version(token, wall).expect("drawn");
+        world.run(shard.close()).expect("closes");
+        world.options.alone = false;
+        let shard = world.open();
+        world.put(&shard, "k", b"2");
+        assert!(shard.lost_in_crash_after().is_some() && !shard.has_seen(token, dot));
+    }
+}
+
+#[test]
 fn gap_after_unclean_shutdown_is_void_only_when_declared() {
     let mut world = replicated();
     let shard = world.open();

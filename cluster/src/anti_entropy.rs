@@ -93,8 +93,8 @@ pub trait Replica {
     /// never above its durable ceiling, and never decreasing.
     fn clock(&self) -> Timestamp;
 
-    /// `Some` while a partition has a gap from a crash: every own write that was lost has a later
-    /// timestamp. Zero is always true.
+    /// `Some` while other replicas may have own writes that this one lacks, for example in a gap from a crash. All of
+    /// them have later timestamps. Zero is always true.
     fn lost_after(&self) -> Option<Timestamp>;
 
     /// Whether own writes of the partition may have been lost in a crash, and others may still have

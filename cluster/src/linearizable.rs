@@ -16,6 +16,7 @@
 //!        a majority <- their heads; the greatest is the current state; the condition is evaluated
 //!        ACCEPT record(ballot) -> those that promised; they accept if the promise is still in memory
 //!        a majority <- it is on their disks: done
+//! offer: with three replicas, one message is both ASK and ACCEPT, and the proposer accepts last (`offer.rs`)
 //! next:  an ACCEPT may also promise the ballots of a short time to come: ACCEPT alone
 //! read:  ASK 0 -> a majority, then the others; a majority that holds the same record: it is chosen, done
 //!        otherwise like a write that puts the greatest record again, under its old version
@@ -33,7 +34,7 @@
 //! tombstone; that a proposer recognizes its own overruled write; that ballots used without ASK were
 //! promised, and that a proposer sends ASK if the result of its last write is unknown.
 //!
-//! Purges need no rule of their own. A proposer appends to its own log first, so the promise must hold
+//! Purges need a rule only for offers. Any other proposer appends to its own log first, so the promise must hold
 //! on its own replica; a tombstone is purged when all replicas have it, the proposer included, and
 //! having it ends the promise of any ballot below. Timestamps that are drawn but not written hold back
 //! the one up to which this node reports to be complete, and so the floor (`annulus_engine`,
@@ -46,13 +47,14 @@
 //!
 //! [`acceptor`] has the promises of a shard, [`proposer`] one operation of a client, [`recent`] the
 //! state that the next one on the key starts with, [`value`] the version, which stays the same when a
-//! value is put again under a greater ballot. `batch.rs` runs the first round of many writes at once.
+//! value is put again under a greater ballot. `batch.rs` runs the first attempt of many writes at once.
 
 pub mod acceptor;
 pub(crate) mod batch;
 #[doc(hidden)]
 pub mod expiry;
 mod latest;
+mod offer;
 pub mod once;
 pub mod proposer;
 pub mod recent;

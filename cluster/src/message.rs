@@ -427,6 +427,7 @@ mod kind {
     pub(super) const SYNC_FAILED: u8 = 48;
     pub(super) const REBUILD_READ: u8 = 56;
     pub(super) const REBUILD_PAGE: u8 = 57;
+    pub(super) const KEY_OFFERS: u8 = 58;
     // `envelope.rs` uses 47, and the links of the server use 127 for schema deltas.
 }
 

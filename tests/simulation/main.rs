@@ -22,6 +22,7 @@ mod items;
 mod leases;
 mod log_crash;
 mod moves;
+mod offers;
 mod planted_bugs;
 mod rebuilds;
 mod redis;

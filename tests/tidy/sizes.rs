@@ -8,9 +8,9 @@ use crate::{assert_none, sources};
 const LINES_MAX: &[(&str, usize)] = &[
     ("bench/", 17_400),
     ("bench/rivals/", 400),
-    ("cluster/", 25_700),
+    ("cluster/", 26_200),
     ("cluster/backup/", 17_300),
-    ("cluster/node/", 71_400),
+    ("cluster/node/", 72_200),
     ("engine/", 42_800),
     ("engine/model/", 4_400),
     ("net/", 6_300),

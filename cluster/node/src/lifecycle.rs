@@ -60,4 +60,8 @@ pub enum SafetyRule {
     MatchProposal,
     /// A linearizable TTL starts and ends by the clocks of a majority.
     CompareClocks,
+    /// A replica takes an offer only if it has nothing above the offer's base.
+    CompareBase,
+    /// The version of an offer that the own log lacks stays reserved until a greater record is there.
+    ReserveOffered,
 }

@@ -61,6 +61,9 @@ pub(crate) const KEY_REPAIR_NANOS: u64 = 2_000_000_000;
 /// How long replicas promise a hot key to its last writer: further writes within that time need one round. A proposer
 /// that overrules it uses timestamps that are this much further ahead.
 pub(crate) const PROMISED_US: u64 = 150_000;
+/// For how long after a write only the first replica writes the key, if its majority spans data centres. Two proposers
+/// would overrule each other for several of those round trips.
+pub(crate) const DISTANT_HOT_US: u64 = 2_000_000;
 
 // ---- When a shard changes its judgement of another node, and how it treats its own start, pause and stop.
 

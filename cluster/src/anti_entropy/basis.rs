@@ -34,6 +34,20 @@ impl Tracking {
         Basis { version: self.version, received: self.received }
     }
 
+    /// The boot epoch of this shard.
+    #[inline]
+    #[must_use]
+    pub fn boot_epoch(&self) -> u64 {
+        boot_epoch_of(self.version)
+    }
+
+    /// The boot epoch of a peer's last announcement; 0 if it has made none.
+    #[inline]
+    #[must_use]
+    pub fn boot_epoch_of(&self, peer: PeerShard) -> u64 {
+        self.peers.get(&peer).map_or(0, |it| it.boot_epoch)
+    }
+
     /// The latest basis that is equivalent to an earlier one in these partitions. After a long read, the earlier one would
     /// be refused because of announcements for other partitions.
     #[must_use]

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use annulus_engine::model::seen::SeenSet;
-use annulus_engine::model::{Instant, PartitionId, Timestamp};
+use annulus_engine::model::{Dot, Instant, PartitionId, Timestamp};
 
 use super::{PeerShard, Replica, Shared, Tracking, origin_of};
 use crate::member::NodeId;
@@ -489,6 +489,22 @@ impl Tracking {
         let seen = replica.seen(partition);
         let mut entries = self.others(partition).filter_map(|(_, p)| p.entries.get(&partition));
         entries.all(|entry| seen.covers(&entry.seen))
+    }
+
+    /// Whether this node, which is no longer a replica of the partition, may void a write that it has offered as one. Once
+    /// the replicas have confirmed the present topology, no such offer can reach them. If they agree on the write, a void
+    /// makes none of them skip it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_void_offer(&self, partition: PartitionId, dot: Dot) -> bool {
+        let has_confirmed = |node| {
+            self.peer(node, partition).is_some_and(|it| it.epoch >= self.shared.moves.generation)
+        };
+        let all = |is_seen: bool| {
+            self.announced(partition)
+                .all(|(node, _, seen)| has_confirmed(node) && seen.contains(dot) == is_seen)
+        };
+        !self.is_holder(partition) && (all(true) || all(false))
     }
 
     fn is_closed(&self, partition: PartitionId, seen: &SeenSet) -> bool {

@@ -264,6 +264,27 @@ fn purge_covers_only_writes_that_all_replicas_have() {
     assert_eq!(net.tracking(1).0.stable(P).get(OriginId(1)), 2);
 }
 
+#[test]
+fn former_replica_voids_an_offer_only_when_the_replicas_agree_in_its_topology() {
+    let mut net = Net::new(4, 3);
+    let dot = annulus_engine::model::Dot { origin: OriginId(4), sequence: 1 };
+    let may_void = |net: &mut Net, node| {
+        net.settle(12);
+        net.tracking(node).0.may_void_offer(P, dot)
+    };
+    assert!(may_void(&mut net, 4) && !may_void(&mut net, 1));
+    net.tracking(4).0.shared.moves.generation = 7;
+    for node in 1..=3 {
+        assert!(!may_void(&mut net, 4), "node {node} may still take the offer");
+        net.tracking(node).0.set_epoch(7);
+    }
+    assert!(may_void(&mut net, 4));
+    for node in 1..=3 {
+        net.see(node, 4, 1);
+        assert_eq!(may_void(&mut net, 4), node == 3);
+    }
+}
+
 /// `as_of` of a replica that lacks nothing is computed from promises alone. Its slow twin compares the sets.
 #[test]
 fn as_of_advances_only_while_no_announced_write_is_missing() {

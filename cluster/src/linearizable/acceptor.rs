@@ -14,9 +14,10 @@
 use std::collections::BTreeSet;
 
 use annulus_engine::model::partition_table::PartitionTable;
-use annulus_engine::model::{PartitionId, Timestamp, Token, TokenRange};
+use annulus_engine::model::{PartitionId, RecordRef, Timestamp, Token, TokenRange};
 
 use super::latest::Latest;
+use super::offer::RetryWindow;
 use crate::member::NodeId;
 
 /// Most promises of a shard that are kept individually.
@@ -62,11 +63,14 @@ pub struct Promises {
     floors: PartitionTable<Floors>,
     /// The greatest promised floor of any partition. Most ballots are above it, and need no look at `floors`.
     floor_max: Timestamp,
+    /// The same for the purge floors.
+    purged_max: Timestamp,
     /// No further ballot up to this is promised. Unlike the floors, it does not hold back late records.
     retired: Timestamp,
     held: Latest<Promise>,
     /// The range that is being rebuilt, and the tokens in it that were granted since it was fenced.
     watch: Option<(TokenRange, BTreeSet<Token>)>,
+    retry_window: RetryWindow,
 }
 
 impl Promises {
@@ -78,9 +82,11 @@ impl Promises {
             floor,
             floors: PartitionTable::default(),
             floor_max: floor,
+            purged_max: Timestamp::ZERO,
             retired: Timestamp::ZERO,
             held: Latest::new(PROMISES_MAX),
             watch: None,
+            retry_window: RetryWindow::new(floor),
         }
     }
 
@@ -124,6 +130,7 @@ impl Promises {
 
     /// Raises the purge floor of a partition: dead records at or below it may be removed.
     pub fn purge(&mut self, partition: PartitionId, floor: Timestamp) {
+        self.purged_max = self.purged_max.max(floor);
         let floors = self.floors.get_mut(partition);
         floors.purged = floors.purged.max(floor);
     }
@@ -145,12 +152,48 @@ impl Promises {
         ballot: Timestamp,
         proposer: NodeId,
     ) -> Result<(), Timestamp> {
-        self.check_above(token, ballot, proposer)?;
-        if ballot <= self.retired {
-            return Err(self.retired);
-        }
+        self.check_new(token, ballot, proposer)?;
         self.put(token, Promise { ballot, proposer, from: ballot, is_granted: false });
         Ok(())
+    }
+
+    /// Checks that an offer may be promised and accepted in one step. The caller then either appends the record at once and
+    /// calls [`Promises::accepted`], or [prepares](Promises::prepare) the ballot while it reads the key.
+    ///
+    /// # Errors
+    /// A ballot that the offer had to exceed.
+    #[doc(hidden)]
+    #[inline]
+    pub fn admit_offer(
+        &mut self,
+        token: Token,
+        ballot: Timestamp,
+        proposer: NodeId,
+    ) -> Result<(), Timestamp> {
+        self.check_new(token, ballot, proposer)?;
+        // A delayed offer would bring back a key whose later tombstone is purged.
+        if ballot <= self.purged_max && ballot <= self.purged_of(token) {
+            return Err(self.purged_of(token));
+        }
+        if self.watch.is_some() {
+            self.note_watched(token);
+        }
+        Ok(())
+    }
+
+    /// To be called for every linearizable record that enters the log.
+    #[doc(hidden)]
+    #[inline]
+    pub fn note_stored(&mut self, record: &RecordRef<'_>) {
+        self.retry_window.note(record);
+    }
+
+    /// A blind offer of this ballot may replace the records up to the result without reading them.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn forgotten_at(&self, ballot: Timestamp) -> Timestamp {
+        self.retry_window.start(ballot)
     }
 
     /// Grants a ballot: what the key holds, including everything that the log had accepted, is below it and
@@ -294,6 +337,17 @@ impl Promises {
         if ballot > promised { Ok(()) } else { Err(promised) }
     }
 
+    #[inline]
+    fn check_new(
+        &self,
+        token: Token,
+        ballot: Timestamp,
+        proposer: NodeId,
+    ) -> Result<(), Timestamp> {
+        self.check_above(token, ballot, proposer)?;
+        if ballot > self.retired { Ok(()) } else { Err(self.retired) }
+    }
+
     fn put(&mut self, token: Token, promise: Promise) {
         let (place, evicted) = self.held.put(token, || promise);
         let before = std::mem::replace(place, promise);
@@ -359,6 +413,20 @@ mod tests {
         assert!(promises.grant(T, Timestamp(20)));
         promises.merged(T, Timestamp(21));
         assert!(!promises.accepts(T, Timestamp(20), P));
+    }
+
+    #[test]
+    fn offer_must_exceed_promises_and_the_purge_floor_and_ends_lower_promises() {
+        let mut promises = promises();
+        promises.purge(T.partition(3), Timestamp(15));
+        assert_eq!(promises.admit_offer(T, Timestamp(15), P), Err(Timestamp(15)));
+        assert_eq!(promises.admit_offer(Token(u64::MAX), Timestamp(15), P), Ok(()));
+        promises.begin_watch(TokenRange { first: T, last: T });
+        promises.prepare(T, Timestamp(20), Q).unwrap();
+        assert_eq!(promises.admit_offer(T, Timestamp(19), P), Err(Timestamp(20)));
+        assert_eq!(promises.admit_offer(T, Timestamp(21), P), Ok(()));
+        promises.accepted(T, Timestamp(21), P, Timestamp(21));
+        assert!(!promises.grant(T, Timestamp(20)) && !promises.keep_unpromised(T));
     }
 
     #[test]

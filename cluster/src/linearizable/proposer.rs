@@ -186,6 +186,8 @@ pub struct KeyOp {
     is_resumable: bool,
     /// The version under which the write was sent and overruled, or that of an earlier attempt.
     sent: Option<Version>,
+    /// The version under which the write was first sent, if that was an offer which the own log lacks.
+    offered: Option<Version>,
     /// The key's version when the write was last proposed.
     base: Option<Version>,
     evaluated: (Option<NodeId>, Option<Head>),
@@ -272,6 +274,7 @@ impl KeyOp {
             is_accepted: false,
             is_resumable: false,
             sent: None,
+            offered: None,
             base: None,
             evaluated: (None, None),
             declined: None,
@@ -618,6 +621,12 @@ impl KeyOp {
             true => self.give_up(true, out),
             false => self.draw_ballot(out),
         }
+    }
+
+    /// To be called before [`KeyOp::continue_write`] if the write was only offered. The caller keeps that version reserved
+    /// until the operation has ended, so that no later record of the key is purged.
+    pub(super) fn note_offered(&mut self, version: Version) {
+        self.offered = Some(version);
     }
 
     /// A version was drawn.

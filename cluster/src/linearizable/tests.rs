@@ -5,12 +5,14 @@
 //! random part of the unsynced records survives, up to some record. Promises and operations are lost in
 //! every restart. Anti-entropy copies records from any replica to any other.
 
+mod exhaustive;
 mod world;
 
 use world::{Broken, MS, Message, World};
 
 use super::*;
 use crate::consensus::tests::history::{Call, CallResult, Operation, is_linearizable};
+use crate::internal::Fate;
 
 /// The seeds of a quick test. Some rules are needed far more rarely.
 const SEEDS: u64 = 3_000;
@@ -310,8 +312,8 @@ fn key_is_linearizable_if_batches_compete_with_operations() {
         let (is_right, world) = run_to_end(World::with_batches(seed, Broken::Nothing));
         assert!(is_right, "seed {seed}");
         chosen += world.chosen_in_batch;
-        unproposed += world.continued[0];
-        proposed += world.continued[1];
+        unproposed += world.continued[Fate::Unstored as usize];
+        proposed += world.continued[Fate::Logged as usize];
     }
     println!("{chosen} chosen; {unproposed} continued before their proposal, {proposed} after it");
     assert!(chosen.min(unproposed).min(proposed) > SEEDS / 10, "so few batches prove little");
@@ -324,6 +326,54 @@ fn disabling_a_rule_of_batches_causes_a_violation() {
         let seed = missed.unwrap_or_else(|| panic!("{broken:?} is not missed"));
         println!("{broken:?} is missed at seed {seed}");
     }
+}
+
+#[test]
+fn key_is_linearizable_if_offers_compete_with_two_rounds() {
+    let mut counts = [0; 6];
+    for seed in 0..SEEDS {
+        let (is_right, world) = run_to_end(World::with_offers(seed, Broken::Nothing));
+        assert!(is_right, "seed {seed}");
+        let [unstored, offered, logged] = world.continued;
+        let World { chosen_in_batch, blind_replacements, closed_offers, .. } = world;
+        let found = [chosen_in_batch, blind_replacements, closed_offers, unstored, offered, logged];
+        counts.iter_mut().zip(found).for_each(|(sum, count)| *sum += count);
+    }
+    println!("chosen, blind, closed, and continued by their fate: {counts:?}");
+    assert!(counts.iter().all(|it| *it > SEEDS / 30), "so few offers prove little");
+}
+
+#[test]
+fn disabling_a_rule_of_offers_causes_a_violation() {
+    use Broken::*;
+
+    for broken in [OfferBase, OfferPromise, OfferWindow, OfferLast, OfferFate] {
+        let missed = (0..10 * SEEDS).find(|seed| !run_to_end(World::with_offers(*seed, broken)).0);
+        let seed = missed.unwrap_or_else(|| panic!("{broken:?} is not missed"));
+        println!("{broken:?} is missed at seed {seed}");
+        assert!(
+            run_to_end(World::with_offers(seed, Nothing)).0,
+            "seed {seed} fails with all rules"
+        );
+    }
+}
+
+#[test]
+fn one_wrong_clock_starts_no_offered_ttl_early() {
+    let count = |broken, error_us| {
+        (0..SEEDS / 12).fold((0, 0), |(chosen, early), seed| {
+            let mut world = World::with_offers(seed, broken);
+            (world.has_ttls, world.wrong_clock_us) = (true, Some(error_us));
+            let (is_linearizable, world) = run_to_end(world);
+            assert!(is_linearizable || broken != Broken::Nothing, "seed {seed}, {error_us} us");
+            (chosen + world.chosen_in_batch, early + world.early_ttl_proposals)
+        })
+    };
+    for error_us in [-2_500, -1_200, 1_200, 500_000] {
+        let (chosen, early) = count(Broken::Nothing, error_us);
+        assert!(chosen > 30 && early == 0, "{early} early, {chosen} chosen with {error_us} us");
+    }
+    assert!(count(Broken::Clocks, -2_500).1 > 0);
 }
 
 #[test]
@@ -371,5 +421,6 @@ fn disabling_any_rule_causes_a_violation() {
 fn key_is_linearizable_with_further_seeds() {
     for seed in SEEDS..10 * SEEDS {
         assert!(run(seed, Broken::Nothing).0, "seed {seed}");
+        assert!(run_to_end(World::with_offers(seed, Broken::Nothing)).0, "seed {seed} with offers");
     }
 }

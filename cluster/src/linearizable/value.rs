@@ -272,6 +272,17 @@ pub fn memory_of(record: &RecordRef<'_>) -> Memory {
     memory
 }
 
+/// The greatest number of an idempotency key that a stored record remembers or refuses; 0 if there is none.
+#[inline]
+pub(super) fn greatest_number(record: &RecordRef<'_>) -> u64 {
+    let number_in = |entry: &[u8]| id(&mut Reader::new(entry)).map_or(0, |it| it.number);
+    with_start(record, |start| {
+        let own = start.id.map_or(0, |it| it.number).max(start.forgotten).max(start.fence);
+        let entries = start.others.chunks(ENTRY_SIZE).chain(start.sums.chunks(SUM_SIZE));
+        entries.map(number_in).fold(own, u64::max)
+    })
+}
+
 /// Reads the header once: returns the head and whether the record [is valid](is_valid), and overwrites `memory` with
 /// the writes that the record remembers.
 #[inline]

@@ -6,13 +6,14 @@
 //! | 41   | `Digests`     | id (8), epoch (4), namespace (4), then token (8) and key until the end    |
 //! | 42   | `DigestsDone` | id (8), then is-known flag (1), as_of (8) and digest (8) until the end    |
 //!
-//! `Writes` is a [`PeerMessage::Write`] with further records, and has the same reply. `keys.rs` has the batches of
-//! linearizable writes.
+//! `Writes` is a [`PeerMessage::Write`] with further records, and has the same reply. `keys.rs` and `offers.rs` have
+//! the batches of linearizable writes.
 //!
 //! Invariant: an element is checked when it is read, so a list is read once. The elements before a malformed one are
 //! valid requests.
 
 mod keys;
+pub(crate) mod offers;
 
 use std::ops::Range;
 
@@ -20,6 +21,7 @@ use annulus_engine::model::{NamespaceId, RecordRef, Timestamp, Token};
 use annulus_net::wire::codec::{Malformed, Reader, Write};
 
 pub use self::keys::{KeyAccepts, KeyPrepare, KeyPrepares, KeyPromises, KeyProposal};
+use self::offers::KeyOffers;
 use super::codec::{flag, key};
 use super::peek::Access;
 use super::{PeerMessage, RECORD_HEADER_SIZE, envelope, kind, record};
@@ -279,13 +281,10 @@ pub fn peek_tokens(envelope: &[u8], mut add: impl FnMut(Token, bool)) {
 /// As [`peek_tokens`], with the namespace of a read.
 #[inline]
 pub fn peek_accesses(envelope: &[u8], mut add: impl FnMut(Access)) {
-    match BatchMessage::decode(envelope::open(envelope).1) {
-        Some(Ok(BatchMessage::Writes(Writes { mut records, .. }))) => {
-            while let Some(header) = records.first_chunk::<RECORD_HEADER_SIZE>() {
-                let (token, size) = record::peek(header);
-                add(Access::Write(token));
-                records = records.get(size..).unwrap_or_default();
-            }
+    let message = envelope::open(envelope).1;
+    match BatchMessage::decode(message) {
+        Some(Ok(BatchMessage::Writes(writes))) => {
+            peek_records(writes.records, 0, |it| add(Access::Write(it)))
         }
         Some(Ok(BatchMessage::Digests(digests))) => {
             digests
@@ -300,7 +299,22 @@ pub fn peek_accesses(envelope: &[u8], mut add: impl FnMut(Access)) {
         Some(Ok(BatchMessage::KeyAccepts(accepts))) => {
             accepts.peek_tokens(|it| add(Access::Write(it)))
         }
+        None if let Some(Ok(offers)) = KeyOffers::decode(message) => {
+            offers.peek_tokens(|it| add(Access::Write(it)))
+        }
         _ => {}
+    }
+}
+
+/// Passes the token of each record in a list to `add`. Each record follows `head_size` other bytes.
+#[inline]
+fn peek_records(mut list: &[u8], head_size: usize, mut add: impl FnMut(Token)) {
+    while let Some(rest) = list.get(head_size..)
+        && let Some(header) = rest.first_chunk::<RECORD_HEADER_SIZE>()
+    {
+        let (token, size) = record::peek(header);
+        add(token);
+        list = rest.get(size..).unwrap_or_default();
     }
 }
 
@@ -428,6 +442,36 @@ mod tests {
     }
 
     #[test]
+    fn offers_have_fixed_bytes_and_need_a_ballot_above_their_base() {
+        use annulus_engine::model::WallMicros;
+
+        use crate::internal::OfferTerms;
+
+        let proposal = KeyProposal { id: 4, until: Timestamp(9), record: record(b"a") };
+        let base = (Timestamp(2), proposal.record.dot);
+        let terms = OfferTerms { base, is_blind: true, ttl_start: Some(WallMicros(6)) };
+        let mut bytes = Vec::new();
+        KeyOffers::begin(&mut bytes, 7, 5, 1);
+        KeyOffers::address(&mut bytes, 3);
+        KeyOffers::push(&mut bytes, &proposal, &terms);
+        let long = |number: u64| number.to_le_bytes();
+        let head =
+            [&[58][..], &long(7), &[5, 0, 0, 0], &long(1), &long(3), &long(4), &long(9)].concat();
+        let fields = [&long(2)[..], &[1, 0, 0, 0], &long(2), &long(6), &[1]].concat();
+        assert!(bytes.starts_with(&[head, fields].concat()));
+        let late = OfferTerms { base: proposal.record.version(), ..terms };
+        [OfferTerms::default(), late]
+            .iter()
+            .for_each(|it| KeyOffers::push(&mut bytes, &proposal, it));
+        let Some(Ok(it)) = KeyOffers::decode(&bytes) else { panic!() };
+        let found: Vec<_> = it.offers().map(Result::ok).collect();
+        assert_eq!(found, [Some((proposal, terms)), Some((proposal, OfferTerms::default())), None]);
+        assert_eq!((it.id, it.epoch, it.sender_boot_epoch, it.receiver_boot_epoch), (7, 5, 1, 3));
+        assert_eq!(tokens_of(&bytes), [(1, true); 3]);
+        assert!(matches!(KeyOffers::decode(&bytes[..29]), Some(Err(_))));
+    }
+
+    #[test]
     fn batch_that_is_cut_or_too_long_ends_with_an_error() {
         let results = |bytes: &[u8]| -> Vec<bool> {
             let Some(Ok(BatchMessage::Writes(it))) = BatchMessage::decode(bytes) else { panic!() };
@@ -442,7 +486,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn damaged_batch_does_not_panic(kind in 40u8..46, edits in prop::collection::vec(any::<(u8, u8)>(), 0..8)) {
+        fn damaged_batch_does_not_panic(kind in prop_oneof![40u8..46, Just(58)], edits in prop::collection::vec(any::<(u8, u8)>(), 0..8)) {
             let mut bytes = writes_of(&[b"a", b"bc", b"def", b"ghij"]);
             let size = bytes.len();
             edits.into_iter().for_each(|(at, byte)| bytes[usize::from(at) % size] = byte);
@@ -452,6 +496,7 @@ mod tests {
                 Some(Ok(BatchMessage::Digests(it))) => it.keys().flatten().count(),
                 Some(Ok(BatchMessage::KeyPrepares(it))) => it.messages().count(),
                 Some(Ok(BatchMessage::KeyAccepts(it))) => it.messages().count(),
+                None if let Some(Ok(it)) = KeyOffers::decode(&bytes) => it.messages().count(),
                 _ => 0,
             };
             prop_assert!(tokens_of(&bytes).len() >= count);

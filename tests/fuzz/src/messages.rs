@@ -2,6 +2,7 @@
 //! has two encodings. Used by the fuzz target and, over the stored corpus, by
 //! `cluster/tests/corpus.rs`.
 
+use annulus_cluster::internal::KeyOffers;
 use annulus_cluster::message::batch::{BatchMessage, REQUESTS_MAX, peek_tokens};
 use annulus_cluster::message::heartbeats::Heartbeats;
 use annulus_cluster::message::{PeerMessage, ReadResult, check_record};
@@ -20,6 +21,10 @@ pub(crate) fn messages(data: &[u8]) {
             BatchMessage::KeyAccepts(it) => it.messages().count(),
         };
         assert!(count <= REQUESTS_MAX);
+        peek_tokens(data, |_, _| {});
+    }
+    if let Some(Ok(offers)) = KeyOffers::decode(data) {
+        assert!(offers.messages().count() <= REQUESTS_MAX);
         peek_tokens(data, |_, _| {});
     }
     if let Some(Ok(all)) = Heartbeats::decode(data) {

@@ -222,18 +222,22 @@ fn run_requests(nodes: u8, mode: Mode, meter: &Meter) {
     }
     let unused = sets.clone();
     (meter.start)();
-    let mut run_row = |access, keys: &mut KeySet, shape: Shape| {
+    let run_row = |cluster: &mut LockstepCluster, access, keys: &mut KeySet, shape: Shape| {
         let requests = shape.rounds * shape.connections * shape.depth;
         count_row(cluster, meter, requests, |cluster| send(cluster, access, keys, shape));
     };
     for (_, access, set, shape) in REQUEST_ROWS {
-        run_row(access, &mut sets[set], shape);
+        run_row(cluster, access, &mut sets[set], shape);
     }
     for (_, access, set, shape) in REDIS_ROWS.into_iter().filter(|_| has_redis) {
-        run_row(access, &mut unused[set].clone(), shape);
+        run_row(cluster, access, &mut unused[set].clone(), shape);
+    }
+    if has_redis {
+        // The earlier rows have written other keys of the same partitions, through other replicas.
+        cluster.idle(SETTLE_NANOS);
     }
     for (_, access, set, shape) in DISK_ROWS.into_iter().filter(|_| has_redis) {
-        run_row(access, &mut sets[set], shape);
+        run_row(cluster, access, &mut sets[set], shape);
     }
 }
 

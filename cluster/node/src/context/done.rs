@@ -95,6 +95,23 @@ pub(crate) enum PaxosIo {
     ProposalSynced { id: u64, ballot: Timestamp, is_synced: bool },
     /// With `periodic` durability: the sync of another node's proposal for a register has ended.
     AcceptSynced { from: PeerShard, id: u64, synced: annulus_engine::Result<()> },
+    /// The sync of the ceiling above the ballots of a batch has ended.
+    CeilingSynced { id: u64, is_synced: bool },
+    /// The ballot and dot of the record that another node's offer would replace were read.
+    OfferRead(Box<WaitingOffer>, Result<Option<annulus_cluster::linearizable::Version>, Error>),
+    /// The own record was compared with an own offer that the log lacks.
+    OpenOfferRead { version: annulus_cluster::linearizable::Version, is_replaced: bool },
+}
+
+/// An offer that waits until its key is read.
+pub(crate) struct WaitingOffer {
+    pub(crate) request: PeerRequest,
+    pub(crate) epoch: u32,
+    pub(crate) until: Timestamp,
+    pub(crate) terms: annulus_cluster::internal::OfferTerms,
+    pub(crate) record: Record,
+    /// The number of restarts that the shard knew of when the offer arrived.
+    pub(crate) restarts: u64,
 }
 
 /// What waits for a read from disk. Each `base` was taken before the read began.

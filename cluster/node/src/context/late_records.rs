@@ -14,7 +14,7 @@ use annulus_engine::Result;
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
 use annulus_engine::model::{
-    NamespaceId, PartitionId, RecordRef, Timestamp, Token, TokenRange, WallMicros,
+    Kind, NamespaceId, PartitionId, RecordRef, Timestamp, Token, TokenRange, WallMicros,
 };
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
@@ -39,9 +39,7 @@ pub(crate) struct RepairQueue {
 }
 
 impl RepairQueue {
-    fn push(&mut self, record: &RecordRef<'_>) {
-        let key = (record.token, record.namespace, record.key.to_vec());
-        let new = LateRecord { timestamp: record.timestamp, value_size: record.value.len() };
+    pub(crate) fn push(&mut self, key: Key, new: LateRecord) {
         if let Some(late) = self.known.get_mut(&key) {
             *late = new.max(*late);
         } else if self.queue.len() < WANTED_MAX {
@@ -124,7 +122,9 @@ impl LateRecords {
         let is_allowed = self.promises.borrow().may_merge(record.token, record.timestamp, proposer)
             || !shard.is_founded(partition);
         if !is_allowed {
-            self.wanted.borrow_mut().push(record);
+            let late = LateRecord { timestamp: record.timestamp, value_size: record.value.len() };
+            let key = (record.token, record.namespace, record.key.to_vec());
+            self.wanted.borrow_mut().push(key, late);
             return Ok(None);
         }
         self.merge_despite_promises(shard, record, wall).map(Some)
@@ -140,8 +140,22 @@ impl LateRecords {
         record: &RecordRef<'_>,
         wall: WallMicros,
     ) -> Result<Lsn> {
-        let lsn = shard.merge_as(value::effect(record, wall), record, wall)?;
-        self.promises.borrow_mut().merged(record.token, record.timestamp);
-        Ok(lsn)
+        merge_record(shard, &self.promises, record, value::effect(record, wall), wall)
     }
+}
+
+/// Appends a linearizable record that needs no promise, and ends the promises below it. A full disk treats it as a
+/// write of the kind `effect`.
+pub(crate) fn merge_record<D: Disk, R: Runtime>(
+    shard: &Shard<D, R>,
+    promises: &RefCell<Promises>,
+    record: &RecordRef<'_>,
+    effect: Kind,
+    wall: WallMicros,
+) -> Result<Lsn> {
+    let lsn = shard.merge_as(effect, record, wall)?;
+    let mut promises = promises.borrow_mut();
+    promises.merged(record.token, record.timestamp);
+    promises.note_stored(record);
+    Ok(lsn)
 }

@@ -38,7 +38,7 @@ impl<D: Disk, R: Runtime> Replica for View<'_, D, R> {
     }
 
     fn lost_after(&self) -> Option<Timestamp> {
-        self.shard.lost_in_crash_after()
+        self.shard.lost_in_crash_after().or_else(|| self.shard.parked_after())
     }
 
     fn has_gap(&self, partition: PartitionId) -> bool {

@@ -6,9 +6,11 @@
 //!                                         -> reply
 //! KeyAsk     -> promise, ceiling, what the key holds   -> KeySaid
 //! KeyAccept  -> the promise still holds -> the log     -> WriteDone, when it is durable
+//! KeyOffers  -> nothing above the base  -> the log     -> WriteDone, when it is durable; or else KeySaid
 //! begin.rs         starts an operation
 //! batches.rs       lets reads share a message
-//! write_batches.rs lets writes share their messages
+//! write_batches.rs runs the first attempt of writes, usually in one round, with shared messages
+//! open_offers.rs   ends the versions of offers that the own log lacks
 //! operation.rs     holds the state of an operation
 //! table.rs         finds operations by ID, and by timeout (timers.rs)
 //! queues.rs        orders the operations of each key
@@ -20,6 +22,7 @@
 //! chosen.rs        replies to a change feed
 //! failover.rs      passes operations on if the own disk breaks
 //! serve.rs         replies to proposers
+//! offers.rs        takes or declines their offers
 //! held.rs          holds an ACCEPT until the ASK before it has finished
 //! single.rs        bypasses the protocol on a single node
 //! late.rs          records that arrive by catch-up, repair and rebuild
@@ -38,7 +41,9 @@ pub(super) mod chosen;
 pub(crate) mod derived;
 mod failover;
 pub(crate) mod held;
+pub(crate) mod offers;
 mod one_disk;
+mod open_offers;
 mod operation;
 mod queues;
 mod rounds;
@@ -79,6 +84,7 @@ use crate::replica::{Replica, voting};
 use crate::requests::linearizable::batches::ReadBatches;
 use crate::requests::linearizable::held::HeldAccepts;
 use crate::requests::linearizable::one_disk::OwnRead;
+use crate::requests::linearizable::open_offers::OpenOffers;
 use crate::requests::linearizable::operation::{RecordBuffer, Write};
 use crate::requests::linearizable::queues::KeyQueues;
 use crate::requests::linearizable::single::SingleNode;
@@ -158,6 +164,9 @@ impl<'a> Begun<'a> {
 pub(crate) struct Paxos {
     promises: Rc<RefCell<Promises>>,
     held: HeldAccepts,
+    /// How often a node has restarted, or this shard was reopened.
+    restarts: u64,
+    open_offers: OpenOffers,
     wanted: Rc<RefCell<RepairQueue>>,
     recent: Recent,
     operations: OperationTable,
@@ -192,6 +201,8 @@ impl Paxos {
         Paxos {
             promises: Rc::new(RefCell::new(Promises::new(partition_bits, floor))),
             held: HeldAccepts::default(),
+            restarts: 0,
+            open_offers: OpenOffers::default(),
             wanted: Rc::default(),
             recent: Recent::default(),
             operations: OperationTable::new(WriteId::first_linearizable(first_id)),
@@ -220,6 +231,7 @@ impl Paxos {
             .chain(resend)
             .chain(self.batches.next_timeout())
             .chain(self.write_batches.next_timeout())
+            .chain(self.open_offers.next_timeout())
             .min()
     }
 
@@ -251,6 +263,7 @@ impl Paxos {
     pub(crate) fn bar(&mut self) {
         self.promises.borrow_mut().bar();
         self.held.void();
+        self.restarts += 1;
         for slot in self.operations.occupied() {
             self.operations[slot].has_met_restart = true;
         }
@@ -360,6 +373,10 @@ impl Paxos {
         if operation.should_resume(cx, ended) {
             return self.resume(cx, slot);
         }
+        if let Some(offered) = operation.offered.take() {
+            self.close_offer(cx, slot, offered);
+        }
+        let operation = &mut self.operations[slot];
         assert!(self.bytes >= operation.request.len(), "its bytes were counted when it began");
         self.bytes -= operation.request.len();
         self.reads -= usize::from(matches!(operation.machine.goal(), Goal::Read));
@@ -536,6 +553,8 @@ impl Paxos {
         let bits = cx.map.partition_bits();
         *self.promises.borrow_mut() = Promises::new(bits, floor);
         self.held = HeldAccepts::default();
+        self.write_batches.withdraw_unsent(cx.now);
+        self.restarts += 1;
         self.single = SingleNode::new(floor);
         cx.expiry_horizon = Horizon::default();
         self.recent.clear();
@@ -571,6 +590,14 @@ impl PaxosIo {
                 Ok(()) => cx.network.answer_write(from, id, WriteResult::Durable),
                 Err(error) => cx.refuse_write(from, id, &error),
             },
+            Self::CeilingSynced { id, is_synced } => {
+                cx.timings.waited(paxos.origin_of(id), Stage::LogSync);
+                paxos.write_batches.ceiling_synced(cx.now, id, is_synced);
+            }
+            Self::OfferRead(offer, stored) => paxos.offer_read(cx, &offer, stored),
+            Self::OpenOfferRead { version, is_replaced } => {
+                paxos.open_offer_read(cx.now, version, is_replaced)
+            }
         }
     }
 }

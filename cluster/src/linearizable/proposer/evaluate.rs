@@ -256,8 +256,17 @@ impl KeyOp {
         match (once, self.sent) {
             (Some(once), _) => memory.earlier(once),
             (None, None) => Earlier::Never,
-            (None, Some(sent)) if head.is_some_and(|head| head.version == sent) => {
-                Earlier::Made(sent)
+            (None, Some(sent))
+                if let Some(Head { version, .. }) = head
+                    && (version == sent || Some(version) == self.offered) =>
+            {
+                Earlier::Made(version)
+            }
+            // The base of an offer may have been outdated. The versions of a key only rise.
+            (None, Some(_))
+                if self.offered.is_some_and(|it| head.is_none_or(|head| head.version.0 < it.0)) =>
+            {
+                Earlier::Never
             }
             // A read or repair has put the earlier record again. Versions never return, so the write was not chosen.
             (None, Some(_)) if head.is_some_and(|head| Some(head.version) == self.base) => {

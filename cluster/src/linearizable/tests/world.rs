@@ -5,6 +5,7 @@
 
 mod batches;
 mod calls;
+mod offers;
 mod replica;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -14,7 +15,7 @@ use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, WallMicros};
 
 use crate::clock::Moment;
 use crate::consensus::tests::history::{Call, Operation};
-use crate::internal::{BatchProposer, ClockRange};
+use crate::internal::{BatchProposer, ClockRange, OfferTerms};
 use crate::linearizable::expiry::ExpiryView;
 use crate::linearizable::{
     AcceptedState, Contents, Ended, Goal, Head, KeyOp, Memory, Promises, Recent, Step, Version,
@@ -65,6 +66,16 @@ pub(super) enum Broken {
     Newer,
     /// A write that leaves its batch forgets that it was proposed.
     Continuation,
+    /// A replica takes an offer although its record is above the base.
+    OfferBase,
+    /// It takes an offer below a ballot that it has promised.
+    OfferPromise,
+    /// A blind offer replaces a record that remembers writes.
+    OfferWindow,
+    /// A proposer logs its offer before another replica has taken it.
+    OfferLast,
+    /// A write that leaves its batch forgets that it was offered.
+    OfferFate,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,6 +109,19 @@ enum Body {
     /// With the timestamp up to which to promise ballots.
     Accept(Rec, Timestamp),
     Accepted(Timestamp),
+    Offer(Rec, Timestamp, OfferTerms),
+    /// With a ballot that the offer had to exceed.
+    Declined(Timestamp),
+}
+
+/// A record that is about to be proposed or offered.
+#[derive(Clone, Debug)]
+struct Proposal {
+    rec: Rec,
+    memory: Memory,
+    until: Timestamp,
+    /// If it starts or ends a TTL: whether it does so early by true time.
+    is_early: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -121,6 +145,8 @@ struct Op {
     event: Option<usize>,
     write: Option<Option<u64>>,
     version: Option<Version>,
+    /// Its offer, unless that is in the own log or nowhere.
+    offer: Option<Proposal>,
     record: Option<Rec>,
     until: Timestamp,
     whole: BTreeMap<NodeId, Option<Rec>>,
@@ -144,6 +170,8 @@ pub(super) struct KeyReplica {
     /// The purge floor that it reports since its start.
     purged: Timestamp,
     out: BTreeSet<Timestamp>,
+    /// Those among `out` that were offered by operations which have ended.
+    open_offers: Vec<Timestamp>,
     ops: BTreeMap<u64, Op>,
     queue: VecDeque<u64>,
     /// ASKs whose ballot waits for the ceiling.
@@ -194,8 +222,14 @@ pub(super) struct World {
     pub(super) recalled: u64,
     has_batches: bool,
     pub(super) chosen_in_batch: u64,
-    /// Writes that have failed in a batch before their proposal, and after it.
-    pub(super) continued: [u64; 2],
+    /// Writes that have failed in a batch, by their fate.
+    pub(super) continued: [u64; 3],
+    /// Most batches take one round.
+    has_offers: bool,
+    /// Offers that a replica has taken although its record was above the base.
+    pub(super) blind_replacements: u64,
+    /// Offers that were voided after their operations had ended.
+    pub(super) closed_offers: u64,
 }
 
 impl World {
@@ -228,7 +262,10 @@ impl World {
             recalled: 0,
             has_batches: false,
             chosen_in_batch: 0,
-            continued: [0; 2],
+            continued: [0; 3],
+            has_offers: false,
+            blind_replacements: 0,
+            closed_offers: 0,
         };
         let count = if world.below(3) == 0 { 5 } else { 3 };
         for _ in 0..count {
@@ -249,6 +286,7 @@ impl World {
                 dropped: Timestamp::ZERO,
                 purged: Timestamp::ZERO,
                 out: BTreeSet::new(),
+                open_offers: Vec::new(),
                 ops: BTreeMap::new(),
                 queue: VecDeque::new(),
                 waiting_requests: Vec::new(),
@@ -267,6 +305,11 @@ impl World {
         [world.has_cold_writes, world.repeats, world.has_ttls] =
             [2, 3, 5].map(|it| seed.is_multiple_of(it));
         world
+    }
+
+    /// The same with offers.
+    pub(super) fn with_offers(seed: u64, broken: Broken) -> World {
+        World { has_offers: true, ..World::with_batches(seed, broken) }
     }
 
     fn below(&mut self, most: u64) -> u64 {
@@ -335,6 +378,7 @@ impl World {
         match body {
             Body::Prepare(ballot) => self.prepare(message, ballot),
             Body::Accept(rec, until) => self.accept(message, rec, until),
+            Body::Offer(rec, until, terms) => self.take_offer(message, rec, until, terms),
             answer if self.reply_to_batch(to, op, from, answer) => {}
             answer => {
                 let moment = self.moment(to);
@@ -375,7 +419,7 @@ impl World {
                         machine.refused(moment, node, ballot, seen, &mut steps);
                     }
                     Body::Accepted(ballot) => machine.accepted(moment, node, ballot, &mut steps),
-                    Body::Prepare(_) | Body::Accept(..) => {}
+                    Body::Prepare(_) | Body::Accept(..) | Body::Offer(..) | Body::Declined(_) => {}
                 }
                 self.execute(to, op, steps);
             }
@@ -402,6 +446,7 @@ impl World {
         replica.purged = Timestamp::ZERO;
         replica.recent.clear();
         replica.out.clear();
+        replica.open_offers.clear();
         replica.ops.clear();
         replica.queue.clear();
         replica.waiting_requests.clear();
@@ -479,6 +524,7 @@ impl World {
     }
 
     pub(super) fn time(&mut self, at: usize) {
+        self.check_open_offers(at);
         let moment = self.moment(at);
         let ops: Vec<u64> = self.replicas[at].ops.keys().copied().collect();
         for op in ops {

@@ -14,7 +14,7 @@ use annulus_net::wire::codec::{Malformed, Reader, Write};
 
 use super::{REQUESTS_MAX, elements};
 use crate::message::codec::key;
-use crate::message::{KeyRequest, PeerMessage, RECORD_HEADER_SIZE, Want, kind, record};
+use crate::message::{KeyRequest, PeerMessage, Want, kind, record};
 
 /// Bytes of an element of `KeyAccepts` before its record.
 const PROPOSAL_HEAD_SIZE: usize = 16;
@@ -186,14 +186,7 @@ impl<'a> KeyAccepts<'a> {
 
     /// Passes the token of each record to `add`. Nothing is checked.
     #[inline]
-    pub(super) fn peek_tokens(&self, mut add: impl FnMut(Token)) {
-        let mut list = self.list;
-        while let Some(rest) = list.get(PROPOSAL_HEAD_SIZE..)
-            && let Some(header) = rest.first_chunk::<RECORD_HEADER_SIZE>()
-        {
-            let (token, size) = record::peek(header);
-            add(token);
-            list = rest.get(size..).unwrap_or_default();
-        }
+    pub(super) fn peek_tokens(&self, add: impl FnMut(Token)) {
+        super::peek_records(self.list, PROPOSAL_HEAD_SIZE, add);
     }
 }

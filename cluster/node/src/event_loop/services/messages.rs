@@ -5,7 +5,7 @@
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::OpId;
-use annulus_cluster::internal::{RebuildPage, RebuildPrefix};
+use annulus_cluster::internal::{KeyOffers, RebuildPage, RebuildPrefix};
 use annulus_cluster::message::batch::BatchMessage;
 use annulus_cluster::message::heartbeats::Heartbeats;
 use annulus_cluster::message::{KeyResult, PeerMessage, envelope, sync_failed};
@@ -79,10 +79,13 @@ impl Replication {
     ) -> Option<u64> {
         let (splits, basis, clock, bytes) = envelope::open_all(envelope);
         let malformed = |error| refuse_malformed(cx, from, error);
-        let (batch, single);
+        let (batch, offers, single);
         let incoming = if let Some(decoded) = BatchMessage::decode(bytes) {
             batch = decoded.map_err(malformed).ok()?;
             Incoming::Batch(&batch)
+        } else if let Some(decoded) = KeyOffers::decode(bytes) {
+            offers = decoded.map_err(malformed).ok()?;
+            Incoming::Offers(&offers)
         } else if let Some(all) = Heartbeats::decode(bytes) {
             let all = all.map_err(malformed).ok()?;
             self.heartbeats.as_ref()?.receive(cx, from.node, all);
@@ -111,6 +114,9 @@ impl Replication {
             (PeerVerdict::Refuse, _) => self.refuse_peer(cx, from, incoming),
             (PeerVerdict::Serve, Incoming::One(message)) => {
                 return self.serve_peer(cx, sender, message, bytes, clients);
+            }
+            (PeerVerdict::Serve, Incoming::Offers(offers)) => {
+                self.paxos.handle_offers(cx, &self.replica, sender, offers)
             }
             (PeerVerdict::Serve, Incoming::Batch(batch)) => match batch {
                 BatchMessage::Writes(it) => {

@@ -12,6 +12,7 @@ mod linearizable_batches;
 mod linearizable_clocks;
 mod linearizable_expiry;
 mod linearizable_failover;
+mod linearizable_offers;
 mod linearizable_one_disk;
 mod linearizable_reads;
 mod linearizable_rounds;

@@ -123,4 +123,6 @@ features! {
     Coordination = 6,
     /// The filters of tables distinguish namespaces.
     NamespaceFilters = 6,
+    /// Replicas promise and accept a linearizable write in one step.
+    Offers = 6,
 }

@@ -5,6 +5,7 @@
 //! sender does not wait for a timeout.
 
 use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::internal::KeyOffers;
 use annulus_cluster::message::batch::{BatchMessage, KeyAccepts, KeyPrepares, Writes};
 use annulus_cluster::message::envelope::Fit;
 use annulus_cluster::message::{KeyResult, PeerMessage, ReadResult, Reason, WriteResult};
@@ -19,6 +20,7 @@ use crate::delivery::answer::{Origin, Sender};
 use crate::ids::{BOOT_EPOCHS_PER_START, tracking_boot_epoch};
 use crate::peers::PeerEvent;
 use crate::peers::links::Lane;
+use crate::requests::linearizable::offers::decline_all;
 use crate::timeouts::EARLY_NANOS_MAX;
 
 /// The contents of an envelope.
@@ -26,6 +28,7 @@ use crate::timeouts::EARLY_NANOS_MAX;
 pub(crate) enum Incoming<'a> {
     One(&'a PeerMessage<'a>),
     Batch(&'a BatchMessage<'a>),
+    Offers(&'a KeyOffers<'a>),
 }
 
 /// The greatest verdict on its requests decides for a batch.
@@ -44,6 +47,7 @@ impl Incoming<'_> {
     fn visit(self, count: usize, mut visit: impl FnMut(&PeerMessage<'_>)) {
         let batch = match self {
             Incoming::One(message) => return visit(message),
+            Incoming::Offers(it) => return it.messages().take(count).for_each(|it| visit(&it)),
             Incoming::Batch(batch) => batch,
         };
         let visit = |message| visit(&message);
@@ -103,11 +107,17 @@ impl Replication {
             {
                 return PeerVerdict::Drop;
             }
+            Incoming::Offers(_) if splits != own_splits => return PeerVerdict::Refuse,
             Incoming::Batch(
                 BatchMessage::Writes(Writes { epoch, .. })
                 | BatchMessage::KeyPrepares(KeyPrepares { epoch, .. })
                 | BatchMessage::KeyAccepts(KeyAccepts { epoch, .. }),
-            ) if *epoch != generation => usize::MAX,
+            )
+            | Incoming::Offers(KeyOffers { epoch, .. })
+                if *epoch != generation =>
+            {
+                usize::MAX
+            }
             // A batch has one namespace, so within one topology its first request decides for all.
             _ => 1,
         };
@@ -130,6 +140,10 @@ impl Replication {
         from: PeerShard,
         incoming: Incoming<'_>,
     ) {
+        if let Incoming::Offers(offers) = incoming {
+            decline_all(cx, from, offers);
+            return cx.correct(from);
+        }
         let write = WriteResult::Refused(Status::UNAVAILABLE.0, Reason::Epoch);
         let (read, key) =
             (ReadResult::Refused(MISROUTED_READ), KeyResult::Refused(Status::UNAVAILABLE.0));

@@ -13,7 +13,7 @@ use annulus_cluster::coordinator::plan::{Plan, PlanRequest, ReplicaSets, Routing
 use annulus_cluster::coordinator::quorum::majority;
 use annulus_cluster::coordinator::{Requirement, Scope};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::Token;
+use annulus_engine::model::{Timestamp, Token, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::frame::Opcode;
@@ -24,13 +24,16 @@ use annulus_net::wire::status::Status;
 use super::PlacedRequest;
 use crate::context::Context;
 use crate::health::abilities::{
-    ANSWERS, Abilities, COMPLETE, HAS_SPACE, INTACT, PRESENT, STAMPS, STORES, STORES_PROMPTLY,
-    TAKES_FORWARDS, TIMELY,
+    ANSWERS, Abilities, CAUGHT_UP, COMPLETE, HAS_SPACE, INTACT, PRESENT, STAMPS, STORES,
+    STORES_PROMPTLY, TAKES_FORWARDS, TIMELY, VOTES_ON_KEYS,
 };
 use crate::metadata::namespaces::Mode;
 use crate::metadata::upgrade::Feature;
+use crate::replica::voting;
 use crate::requests::levels::{defaults, is_conditional, reads_first, requirement_in};
-use crate::timeouts::{HEDGE_NANOS_MAX, HEDGE_NANOS_MIN, NO_SPACE_RETRY_MS};
+use crate::timeouts::{
+    DISTANT_HOT_US, HEDGE_NANOS_MAX, HEDGE_NANOS_MIN, NO_SPACE_RETRY_MS, PROMISED_US,
+};
 
 /// As [`plan`], for a get or a write. `is_fit` is whether this node may run it.
 ///
@@ -53,6 +56,7 @@ pub(super) fn plan_request<D: Disk, R: Runtime>(
         {
             Routing::LinearizableGet
         }
+        (Mode::Linearizable, _) if may_offer_here(cx, placed) => Routing::LinearizableGet,
         (Mode::Linearizable, _) => Routing::OrderedWrite,
         (Mode::Lww | Mode::Siblings, _) => Routing::Quorum { scope, entry },
     };
@@ -113,6 +117,38 @@ pub(super) fn plan_request<D: Disk, R: Runtime>(
     } else {
         plan
     })
+}
+
+/// Whether a write should save the hop to the key's first replica. It takes one round on any replica, and a cold key has no
+/// proposer to contend with. If two replicas do write at once, their idempotency keys make both outcomes certain.
+#[inline]
+fn may_offer_here<D: Disk, R: Runtime>(cx: &Context<D, R>, placed: &PlacedRequest<'_>) -> bool {
+    let PlacedRequest { request, topology, partition, replicas, hops, .. } = *placed;
+    let (Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. })) = request
+    else {
+        return false;
+    };
+    let is_plain = !is_conditional(request)
+        && [OperationFlags::ADD, OperationFlags::DIRECT, OperationFlags::REPEATED]
+            .iter()
+            .all(|it| !options.flags.has(*it));
+    if hops > 0
+        || !matches!(replicas, [_, others @ ..] if others.len() == 2 && others.contains(&topology.own()))
+        || !is_plain
+        || !is_repeatable(request)
+        || !cx.schema.has(Feature::Offers)
+        || !cx.all_can(STORES_PROMPTLY | CAUGHT_UP | VOTES_ON_KEYS)
+        || cx.writes.is_late
+        || voting::must_sync(cx)
+        || topology.other_replicas(partition).is_some()
+    {
+        return false;
+    }
+    let (token, (namespace, key)) = (request.token(), request.key());
+    let hot_us = if cx.is_consensus_distant(replicas) { DISTANT_HOT_US } else { PROMISED_US };
+    let hot_since = Timestamp::new(WallMicros(cx.wall.0.saturating_sub(hot_us)), 0);
+    !cx.store.is_settling_in(token, namespace)
+        && !cx.store.has_in_memtable_above(token, namespace, key, hot_since)
 }
 
 /// The first replica that reports no damage, a near one if possible. It does not forward the write again, and evaluates all

@@ -38,6 +38,21 @@ impl Increment {
         Increment { delta, expiry, sum: 0, has_overflowed: false, is_repeatable: once.is_some() }
     }
 
+    /// Computes the sum for the key's live value, if it has one. Returns when the sum expires, or `None` if there is none.
+    pub(super) fn apply(&mut self, live: Option<(&Head, Value<'_>)>) -> Option<Expiry> {
+        let old = match live {
+            None => Some(0),
+            Some((_, value)) if value.len() > INTEGER_SIZE_MAX => None,
+            Some((_, value)) => parse_integer(&value.side_by_side()),
+        };
+        let Some(sum) = old.and_then(|old| old.checked_add(i64::from_le_bytes(self.delta))) else {
+            self.has_overflowed = old.is_some();
+            return None;
+        };
+        self.sum = sum;
+        Some(live.map_or(self.expiry, |(head, _)| Expiry { at_ms: head.expiry_ms, ttl_ms: 0 }))
+    }
+
     pub(super) fn refusal(self) -> Failure<'static> {
         match self.has_overflowed {
             true => Failure::new(
@@ -135,21 +150,10 @@ impl Operation {
                 Write { is_put: value.is_some(), expiry: Expiry { at_ms: expiry_ms, ttl_ms } }
             }
             Some(Derived::Add(add)) => {
-                let old = match live {
-                    None => Some(0),
-                    Some(_) if value.len() > INTEGER_SIZE_MAX => None,
-                    Some(_) => parse_integer(&value.side_by_side()),
-                };
-                let Some(sum) = old.and_then(|old| old.checked_add(i64::from_le_bytes(add.delta)))
-                else {
-                    add.has_overflowed = old.is_some();
-                    return false;
-                };
-                add.sum = sum;
+                let Some(expiry) = add.apply(live.map(|it| (it, value))) else { return false };
                 self.request.truncate(self.key_size);
-                write!(self.request, "{sum}").expect("a vector takes all");
-                let kept = live.map(|it| Expiry { at_ms: it.expiry_ms, ttl_ms: 0 });
-                Write { is_put: true, expiry: kept.unwrap_or(add.expiry) }
+                write!(self.request, "{}", add.sum).expect("a vector takes all");
+                Write { is_put: true, expiry }
             }
         });
         *bytes = *bytes + self.request.len() - size_before;

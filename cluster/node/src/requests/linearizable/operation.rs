@@ -192,6 +192,8 @@ pub(super) struct Operation {
     pub(super) trace: Option<Box<Trace>>,
     /// The version that was drawn and not used.
     pub(super) version: Option<Version>,
+    /// The version under which a batch has offered the write, if the own log lacks that record.
+    pub(super) offered: Option<Version>,
     /// The latest proposal that is in the own log.
     pub(super) proposal: RecordBuffer,
     /// With the proposal, replicas promise this proposer's ballots up to this timestamp.
@@ -246,6 +248,7 @@ impl Operation {
             began: Instant(0),
             trace: None,
             version: None,
+            offered: None,
             proposal: RecordBuffer::default(),
             until: Timestamp::ZERO,
             own_record: RecordBuffer::default(),
@@ -261,7 +264,10 @@ impl Operation {
 
     /// The operation has ended.
     pub(super) fn clear(&mut self) {
-        assert!(self.version.is_none(), "a drawn version ends as a record or as a void");
+        assert!(
+            self.version.or(self.offered).is_none(),
+            "a drawn version ends as a record or as a void"
+        );
         debug_assert!(self.origin.is_none() && !self.has_steps(), "its end is its last step");
         (self.is_ready, self.due, self.trace, self.log_refusal) = (false, None, None, None);
         (self.has_met_busy, self.has_met_restart, self.has_read_failed) = (false, false, false);

@@ -22,7 +22,7 @@ use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
-use annulus_engine::model::{Record, RecordRef, Timestamp, WallMicros};
+use annulus_engine::model::{Record, RecordRef, Timestamp, Token, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Probe};
 use annulus_net::wire::status::Status;
@@ -42,10 +42,19 @@ use crate::requests::linearizable::held::{Accept, HeldAccept};
 
 /// Why a replica does not return what it holds.
 #[derive(Clone, Copy)]
-enum Refusal {
+pub(super) enum Refusal {
     /// It has promised or stored this ballot.
     Conflict(Timestamp),
     Status(Status),
+}
+
+impl From<Refusal> for KeyResult<'_> {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Conflict(seen) => KeyResult::Conflict(seen),
+            Refusal::Status(status) => KeyResult::Refused(status.0),
+        }
+    }
 }
 
 /// What remains to be done for a request that is not refused.
@@ -278,6 +287,16 @@ impl Paxos {
         if let Some(slot) = self.operations.find(id).filter(|_| from.is_none()) {
             self.count_nothing_new(cx, replica, slot);
         }
+        self.release_held(cx, token, ballot);
+    }
+
+    /// The key was read for this ballot: handles the ACCEPTs that have waited for that.
+    pub(super) fn release_held<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        token: Token,
+        ballot: Timestamp,
+    ) {
         for HeldAccept { accept: held, record, is_void } in self.held.release(token, ballot) {
             if is_void {
                 refuse_ballot(cx, held.request);
@@ -355,8 +374,7 @@ impl Paxos {
                 let slot = self.operations.find(id).expect("it has just kept a value");
                 return self.operations[slot].charge(cx, size);
             }
-            Err(Refusal::Conflict(seen)) => KeyResult::Conflict(seen),
-            Err(Refusal::Status(status)) => KeyResult::Refused(status.0),
+            Err(refusal) => refusal.into(),
         };
         let own = cx.network.topology.own();
         match from {
@@ -397,6 +415,17 @@ impl Paxos {
             let waiting = self.hold_or_accept(cx, request, &record);
             self.appended.extend(waiting);
         }
+        self.acknowledge_appended(cx, PeerRequest { from, id: accepts.id }, count);
+    }
+
+    /// Queues the replies in `appended` behind the log: one for the whole batch if all its `count` records are there.
+    #[inline]
+    pub(super) fn acknowledge_appended<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        PeerRequest { from, id }: PeerRequest,
+        count: usize,
+    ) {
         if self.appended.len() == count
             && let Some(mut last) = self.appended.pop()
         {
@@ -404,7 +433,7 @@ impl Paxos {
                 last.sample.add(sample.bytes);
                 last.not_before = last.not_before.max(not_before);
             }
-            last.origin = Some(WriteOrigin::Request(Origin::Replica { from, id: accepts.id }));
+            last.origin = Some(WriteOrigin::Request(Origin::Replica { from, id }));
             cx.writes.push(last);
         }
         self.appended.drain(..).for_each(|waiting| cx.writes.push(waiting));
@@ -478,59 +507,76 @@ fn refuse_ballot<D: Disk, R: Runtime>(cx: &mut Context<D, R>, request: PeerReque
 fn accept<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     promises: &RefCell<Promises>,
-    Accept { request, epoch, until }: Accept,
+    accept @ Accept { request, .. }: Accept,
     record: &RecordRef<'_>,
 ) -> Option<Waiting> {
-    let PeerRequest { from, id } = request;
-    let refuse = |cx: &mut Context<D, R>, status: Status, reason| {
-        let result = WriteResult::Refused(status.0, reason);
-        cx.network.answer_write(from, id, result);
+    let appended = check_proposal(cx, accept, record).and_then(|()| {
+        let is_promised =
+            promises.borrow().accepts(record.token, record.timestamp, request.from.node);
+        let appended = match is_promised {
+            true => append_accepted(cx, promises, accept, record),
+            false => Err(Status::CONDITION_FALSE),
+        };
+        appended.map_err(|status| (status, Reason::Status))
+    });
+    appended.unwrap_or_else(|(status, reason)| {
+        cx.network.answer_write(request.from, request.id, WriteResult::Refused(status.0, reason));
         None
-    };
+    })
+}
+
+/// Checks the topology generation of another proposer, and its record.
+#[inline]
+pub(super) fn check_proposal<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    Accept { request, epoch, until }: Accept,
+    record: &RecordRef<'_>,
+) -> Result<(), (Status, Reason)> {
     if cx.is_fenced(epoch, record.token) {
-        cx.correct(from);
-        return refuse(cx, Status::UNAVAILABLE, Reason::Epoch);
+        cx.correct(request.from);
+        return Err((Status::UNAVAILABLE, Reason::Epoch));
     }
-    match cx.check_written_record(from.node, record) {
-        Ok(Mode::Linearizable) if value::is_valid(record) && may_promise(record, until) => {}
-        Ok(_) => {
-            cx.metrics.borrow_mut().counters.peer_refused += 1;
-            return refuse(cx, Status::BAD_REQUEST, Reason::Status);
+    let refusal = match cx.check_written_record(request.from.node, record) {
+        Ok(Mode::Linearizable) if value::is_valid(record) && may_promise(record, until) => {
+            return Ok(());
         }
-        Err((status, reason)) => {
-            cx.metrics.borrow_mut().counters.peer_refused += 1;
-            return refuse(cx, status, reason);
-        }
-    }
-    if !promises.borrow().accepts(record.token, record.timestamp, from.node) {
-        refuse_ballot(cx, request);
-        return None;
-    }
+        Ok(_) => (Status::BAD_REQUEST, Reason::Status),
+        Err(refusal) => refusal,
+    };
+    cx.metrics.borrow_mut().counters.peer_refused += 1;
+    Err(refusal)
+}
+
+/// Appends a record whose ballot is promised. Returns the reply that the caller must queue behind the log, unless a task
+/// replies. After an error, the record is not in the log.
+#[inline]
+pub(super) fn append_accepted<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    promises: &RefCell<Promises>,
+    Accept { request: PeerRequest { from, id }, until, .. }: Accept,
+    record: &RecordRef<'_>,
+) -> Result<Option<Waiting>, Status> {
     if must_sync(cx) && cx.tasks.len() >= TASKS_MAX {
-        return refuse(cx, Status::BUSY, Reason::Status);
+        return Err(Status::BUSY);
     }
     let ceiling = cx.store.ceiling_before(until, cx.wall);
-    let lsn = match ceiling
+    let lsn = ceiling
         .and_then(|()| cx.store.merge_as(value::effect(record, cx.wall), record, cx.wall))
-    {
-        Ok(lsn) => lsn,
-        Err(error) => {
-            cx.refuse_write(from, id, &error);
-            return None;
-        }
-    };
-    promises.borrow_mut().accepted(record.token, record.timestamp, from.node, until);
+        .map_err(|error| failure_of(&error, "").status)?;
+    let mut promises = promises.borrow_mut();
+    promises.accepted(record.token, record.timestamp, from.node, until);
+    promises.note_stored(record);
     if must_sync(cx) {
         let shard = cx.store.clone();
         cx.spawn_for(TaskOwner::Peer, async move {
             Done::Paxos(PaxosIo::AcceptSynced { from, id, synced: shard.wait_durable(lsn).await })
         });
-        return None;
+        return Ok(None);
     }
     // Two other replicas are a majority, so delaying only the proposer's own vote would slow no client down.
     let sample = WriteSample::of_record(cx.now, record);
     let not_before = cx.throttle(sample.bytes);
-    Some(Waiting {
+    Ok(Some(Waiting {
         applied: Applied { lsn, timestamp: record.timestamp, dot: record.dot },
         deadline: annulus_engine::model::Instant(u64::MAX),
         not_before,
@@ -538,5 +584,5 @@ fn accept<D: Disk, R: Runtime>(
         namespace: record.namespace,
         origin: Some(WriteOrigin::Request(Origin::Replica { from, id })),
         trace: false,
-    })
+    }))
 }

@@ -7,11 +7,11 @@ use std::cell::RefCell;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Moment;
-use annulus_cluster::linearizable::{Goal, Promises, Step, Version, value};
+use annulus_cluster::linearizable::{Goal, Promises, Step, Version};
 use annulus_cluster::message::{KeyRequest, PeerMessage, Want};
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
-use annulus_engine::model::{RecordRef, Timestamp, WallMicros};
+use annulus_engine::model::{Kind, RecordRef, Timestamp, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Applied;
 use annulus_net::wire::fields::OperationFlags;
@@ -19,6 +19,7 @@ use annulus_net::wire::fields::OperationFlags;
 use crate::accounting::trace::Subject;
 use crate::context::Context;
 use crate::context::done::{Done, PaxosIo};
+use crate::context::late_records::merge_record;
 use crate::context::responder::Responder;
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::forward::Forwards;
@@ -56,13 +57,14 @@ pub(super) enum NotAppended {
     Log(annulus_engine::Error),
 }
 
-/// Accepts an own proposal of the topology generation `epoch`.
+/// Accepts an own proposal of the topology generation `epoch`. A full disk treats it as a write of the kind `effect`.
 #[inline]
 pub(super) fn append_proposal<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     promises: &RefCell<Promises>,
     epoch: u32,
     record: &RecordRef<'_>,
+    effect: Kind,
     until: Timestamp,
     wall: WallMicros,
 ) -> Result<Lsn, NotAppended> {
@@ -73,9 +75,10 @@ pub(super) fn append_proposal<D: Disk, R: Runtime>(
         return Err(NotAppended::Overruled);
     }
     cx.store.ceiling_before(until, wall).map_err(NotAppended::Log)?;
-    let effect = value::effect(record, wall);
     let lsn = cx.store.apply_reserved_as(effect, record, wall).map_err(NotAppended::Log)?;
-    promises.borrow_mut().accepted(record.token, record.timestamp, own, until);
+    let mut promises = promises.borrow_mut();
+    promises.accepted(record.token, record.timestamp, own, until);
+    promises.note_stored(record);
     Ok(lsn)
 }
 
@@ -107,6 +110,9 @@ impl Paxos {
                 Some(_) => {}
                 None => self.write_batches.resend(&mut cx.network, id, to),
             }
+        }
+        if self.open_offers.next_timeout().is_some_and(|it| it <= moment.now) {
+            self.check_open_offers(cx, replica);
         }
         let mut worked = self.turn_batches(cx, replica, clients);
         worked |= self.turn_write_batches(cx, replica, clients);
@@ -322,7 +328,8 @@ impl Paxos {
         let append = |paxos: &Paxos| {
             let operation = &paxos.operations[slot];
             let record = operation.record(&paxos.draft).expect("a proposal is a record");
-            let lsn = append_proposal(cx, &paxos.promises, operation.epoch, &record, until, wall)?;
+            let (epoch, effect) = (operation.epoch, paxos.open_offers.effect(&record, wall));
+            let lsn = append_proposal(cx, &paxos.promises, epoch, &record, effect, until, wall)?;
             Ok((lsn, WriteSample::of_record(cx.now, &record)))
         };
         let mut appended = append(self);
@@ -393,11 +400,9 @@ impl Paxos {
     fn learn<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, slot: Slot, from: NodeId) {
         // That replica has no record of the key.
         let Some(record) = self.operations[slot].returned_by(from) else { return };
-        match cx.store.merge_as(value::effect(&record, cx.wall), &record, cx.wall) {
-            Ok(_) => {
-                self.promises.borrow_mut().merged(record.token, record.timestamp);
-                cx.metrics.borrow_mut().counters.keys_learned += 1;
-            }
+        let effect = self.open_offers.effect(&record, cx.wall);
+        match merge_record(&cx.store, &self.promises, &record, effect, cx.wall) {
+            Ok(_) => cx.metrics.borrow_mut().counters.keys_learned += 1,
             Err(error) => tracing::debug!(%error, "cannot merge a chosen linearizable record"),
         }
     }

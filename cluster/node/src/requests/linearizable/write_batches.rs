@@ -1,17 +1,22 @@
-//! Lets the writes of one loop iteration share their messages, if this replica and one other make their majority.
+//! Runs the first attempt of writes whose majority is this replica and one other. The writes of one loop iteration share
+//! their messages.
 //!
 //! ```text
-//! first write (leader)   -> an operation
-//! later ones (followers) -> ballot drawn and promised here; record built when the own one is read, perhaps from disk
-//! end of the iteration   -> KeyPrepares -> KeyPromises -> the own log, KeyAccepts -> WriteDone -> reply
-//!                                       -> anything else that decides: an operation, with a new ballot
+//! a write     -> ballot drawn and promised here; record built when the own one is read, perhaps from disk
+//! one round   -> KeyOffers -> WriteDone -> the own log -> a second durable copy -> reply
+//! two rounds  -> KeyPrepares -> KeyPromises -> the own log, KeyAccepts -> WriteDone -> reply
+//!             -> anything else that decides: an operation, with a new ballot
 //! ```
-//! The keys may have different replicas: each node gets one message with its share. A [`BatchProposer`] makes the decisions. This file admits followers and passes replies on, and `advance.rs` acts.
+//! Two rounds are only for *followers*: the first such write of an iteration is an operation. The keys may have different
+//! replicas: each node gets one message with its share. A [`BatchProposer`] makes the decisions. This file admits writes and
+//! passes replies on, `build.rs` builds their records, and `offer.rs` and `advance.rs` act.
 //!
-//! Invariant: a follower is the first in the queue of its key, and its version ends as a record or as a void.
+//! Invariant: a write of a batch is the first in the queue of its key, and its version ends as a record or as a void.
 
 mod advance;
+mod build;
 mod message;
+mod offer;
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -19,12 +24,14 @@ use std::ops::Range;
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{Basis, PeerShard};
 use annulus_cluster::internal::{
-    BatchProposer, BatchedWrite, ClockRange, WriteSet, may_batch, positions, starts_too_early,
+    BatchProposer, BatchedWrite, ClockRange, IDS_PER_WRITE, Rounds, WriteSet, positions,
+    starts_too_early,
 };
-use annulus_cluster::linearizable::{Contents, Expect, Goal, value};
+use annulus_cluster::linearizable::{Expect, Goal, value};
 use annulus_cluster::message::batch::{KeyPromises, REQUESTS_MAX};
 use annulus_cluster::message::{KeyResult, PeerMessage, WriteResult};
 use annulus_engine::disk::Disk;
+use annulus_engine::log::Lsn;
 use annulus_engine::model::{
     Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, Value, WallMicros,
 };
@@ -33,7 +40,9 @@ use annulus_engine::shard::{Found, Probe};
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::status::Status;
 
+use self::build::{OwnRecord, reads_value};
 use self::message::BatchMessage;
+use self::offer::choose_rounds;
 use crate::accounting::timing::{Follower, Label};
 use crate::context::done::Reader;
 use crate::context::{Context, Network, TASKS_MAX};
@@ -44,7 +53,8 @@ use crate::metrics::Stage;
 use crate::peers::links::Lane;
 use crate::replica::{Replica, basis, voting};
 use crate::requests::batching::{BATCH_BYTES_MAX, FOLLOWER_BYTES_MAX, OPEN_MAX, Spares};
-use crate::requests::linearizable::operation::Write;
+use crate::requests::linearizable::offers::has_only_forgotten;
+use crate::requests::linearizable::operation::{Increment, Write};
 use crate::requests::linearizable::{Begun, Paxos, Resend, Slot};
 
 /// Bytes of the header of a value that remembers only its own idempotency key.
@@ -58,9 +68,12 @@ struct FollowingWrite {
     place: Slot,
     goal: Goal,
     write: Write,
+    add: Option<Increment>,
     kind: Kind,
     expiry_ms: u64,
-    /// In the batch's `bytes`. The stored value begins at `header`, and ends with the client's value.
+    /// Set with the record, if that starts a TTL.
+    ttl_start: Option<WallMicros>,
+    /// In the batch's `bytes`. The stored value begins at `header`, and ends with the client's value or the sum.
     key: Range<usize>,
     header: usize,
     value: Range<usize>,
@@ -95,6 +108,8 @@ struct Batch {
     is_closed: bool,
     /// From before the reads of all own records.
     basis: Option<Basis>,
+    /// Its offers wait until the log is durable up to this ceiling, and whether a task waits for that.
+    ceiling: Option<(Lsn, bool)>,
     began: Instant,
     bytes: Vec<u8>,
     /// The writes that start a TTL, and the earliest of those starts.
@@ -108,25 +123,6 @@ impl Batch {
         if let Some((writes, _)) = self.new_ttls.filter(|it| starts_too_early(it.1, clock.latest)) {
             self.proposer.withdraw(writes);
         }
-    }
-
-    /// Builds the record of a write on the own record. `header` is scratch space.
-    #[inline]
-    fn build(&mut self, at: usize, own: &mut Contents, header: &mut Vec<u8>) {
-        let goal = self.proposer.writes[at].payload.goal;
-        let Some(memory) = self.proposer.take_own(at, &goal, own) else { return };
-        let BatchedWrite { version, payload, .. } = &mut self.proposer.writes[at];
-        let empty = payload.write.is_put.then_some(&[][..]);
-        (payload.kind, payload.expiry_ms) =
-            value::store_into(empty, payload.write.expiry.at_ms, *version, memory, header);
-        if header.len() > payload.value.start - payload.key.end {
-            let start = self.bytes.len() + header.len();
-            self.bytes.resize(start, 0);
-            self.bytes.extend_from_within(payload.value.clone());
-            payload.value = start..self.bytes.len();
-        }
-        payload.header = payload.value.start - header.len();
-        self.bytes[payload.header..payload.value.start].copy_from_slice(header);
     }
 
     /// Of the writes that have not left, only the first is timed. The others get its stages.
@@ -147,7 +143,7 @@ fn label(write: Write, namespace: NamespaceId, key: &[u8]) -> Label {
 /// The batches of writes of a shard.
 #[derive(Debug, Default)]
 pub(super) struct WriteBatches {
-    /// A write of this loop iteration is an operation. Later writes may follow it.
+    /// A write of this loop iteration is an operation. Later writes may follow it in two rounds.
     has_leader: bool,
     /// No further write joins a batch in this loop iteration.
     is_closed: bool,
@@ -210,7 +206,7 @@ impl WriteBatches {
         }
     }
 
-    /// A replica has replied to one request for a promise.
+    /// A replica has replied to one request for a promise, or declined an offer.
     pub(super) fn handle_reply<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,
@@ -220,7 +216,14 @@ impl WriteBatches {
         result: &KeyResult<'_>,
     ) {
         let Some((batch, at)) = self.find_for_reply(cx.now, id) else { return };
-        let is_overruled = batch.proposer.handle_reply(from, at, ballot, result);
+        let is_overruled = match batch.proposer.rounds() {
+            Rounds::Two => batch.proposer.handle_reply(from, at, ballot, result),
+            Rounds::One => {
+                let is_conflict = matches!(result, KeyResult::Conflict(_));
+                batch.proposer.declined(from, at, is_conflict, batch.began, cx.now);
+                is_conflict
+            }
+        };
         if let KeyResult::Conflict(seen) = result {
             // A timestamp too far ahead is passed when this clock has reached it.
             let _ = cx.store.clock_observe(*seen, cx.wall);
@@ -274,7 +277,22 @@ impl WriteBatches {
         }
     }
 
-    /// The older writes that are not proposed leave their batches.
+    /// The ceiling of the batch that owns this ID is durable, or the log has failed.
+    pub(super) fn ceiling_synced(&mut self, now: Instant, id: u64, is_synced: bool) {
+        if let Some((batch, _)) = self.find_for_reply(now, id).filter(|_| !is_synced) {
+            batch.proposer.withdraw(WriteSet::MAX);
+        }
+    }
+
+    /// The shard was reopened, so the ballots of the batches are from an earlier boot epoch.
+    pub(super) fn withdraw_unsent(&mut self, now: Instant) {
+        for batch in self.open.iter_mut().chain(&mut self.sent) {
+            batch.proposer.withdraw(WriteSet::MAX);
+            self.due = Some(now);
+        }
+    }
+
+    /// The older writes that are neither offered nor proposed leave their batches.
     pub(super) fn withdraw_begun_before(&mut self, time: Instant) {
         for batch in self.sent.iter_mut().filter(|it| it.began < time) {
             batch.proposer.withdraw(WriteSet::MAX);
@@ -290,6 +308,7 @@ impl WriteBatches {
         cx: &Context<D, R>,
         token: Token,
         namespace: NamespaceId,
+        may_offer: bool,
     ) -> Option<(usize, [Option<PeerShard>; 2])> {
         let (topology, partition) =
             (&cx.network.topology, token.partition(cx.map.partition_bits()));
@@ -304,20 +323,30 @@ impl WriteBatches {
         {
             return None;
         }
+        let rounds = if may_offer { choose_rounds(cx, token, peers) } else { Rounds::Two };
+        if rounds == Rounds::Two && !self.has_leader {
+            return None;
+        }
         let found = self.open.iter().rposition(|batch| {
             let is_other_shard = |known: &PeerShard| {
                 peers.iter().flatten().any(|it| it.node == known.node && it.shard != known.shard)
             };
             (batch.route.namespace, batch.route.epoch) == (namespace, epoch)
+                && batch.proposer.rounds() == rounds
                 && batch.proposer.writes.len() < REQUESTS_MAX
                 && batch.bytes.len() < BATCH_BYTES_MAX
                 && !batch.is_closed
                 && !batch.peers.iter().any(is_other_shard)
         });
-        Some((found.or_else(|| self.open(cx, Route { namespace, epoch }))?, peers))
+        Some((found.or_else(|| self.open(cx, Route { namespace, epoch }, rounds))?, peers))
     }
 
-    fn open<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, route: Route) -> Option<usize> {
+    fn open<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        route: Route,
+        rounds: Rounds,
+    ) -> Option<usize> {
         if self.open.len() == OPEN_MAX
             || cx.network.peers.is_splitting()
             || voting::must_sync(cx)
@@ -328,10 +357,10 @@ impl WriteBatches {
         }
         let mut batch = self.spares.take();
         (batch.route, batch.began, batch.new_ttls) = (route, cx.now, None);
-        batch.is_closed = false;
+        (batch.is_closed, batch.ceiling) = (false, None);
         batch.bytes.clear();
         batch.peers.clear();
-        batch.proposer.reset(cx.network.topology.own());
+        batch.proposer.reset(cx.network.topology.own(), rounds);
         self.open.push(batch);
         self.due = Some(cx.now);
         Some(self.open.len() - 1)
@@ -368,12 +397,11 @@ impl Paxos {
         };
         *due = Some(cx.now);
         cx.timings.waited(batch.timed(batch.proposer.remaining()), Stage::Disk);
-        let is_valid =
-            found.is_some_and(|it| self.contents.read(Timestamp::ZERO, it.record().as_ref()));
-        if is_valid && may_batch(&batch.proposer.writes[at].payload.goal, &self.contents) {
-            batch.build(at, &mut self.contents, buffer);
-        } else {
-            batch.proposer.withdraw(1 << at);
+        let FollowingWrite { ref goal, ref add, .. } = batch.proposer.writes[at].payload;
+        let contents = &mut self.contents;
+        match found.and_then(|it| OwnRecord::read(cx, goal, add, it.record().as_ref(), contents)) {
+            Some(own) => batch.build(at, own, contents, buffer),
+            None => _ = batch.proposer.withdraw(1 << at),
         }
     }
 
@@ -389,13 +417,15 @@ impl Paxos {
         flags: OperationFlags,
     ) -> Option<()> {
         let Begun { token, namespace, key, ref goal, .. } = *begun;
-        if !self.write_batches.has_leader
-            || self.write_batches.is_closed
+        let Goal::Write(expect, once) = *goal else { unreachable!("it is a write") };
+        let is_add = flags.has(OperationFlags::ADD);
+        if self.write_batches.is_closed
             || begun.needed > 0
             || flags.has(OperationFlags::TRACE)
-            || flags.has(OperationFlags::ADD)
-            // A write that leaves its batch keeps no flags.
-            || (flags.has(OperationFlags::REPEATED) && matches!(goal, Goal::Write(Expect::Absent, _)))
+            // Only an operation can give an ADD an idempotency key.
+            || (is_add && once.is_none())
+            // A write that leaves its batch keeps no other flag.
+            || (flags.has(OperationFlags::REPEATED) && expect == Expect::Absent)
             || key.len() + begun.value.len() > FOLLOWER_BYTES_MAX
             || deadline <= cx.now
             || self.queues.contains(token)
@@ -405,20 +435,36 @@ impl Paxos {
         {
             return None;
         }
-        let (write, (index, others)) =
-            (begun.write?, self.write_batches.find_open(cx, token, namespace)?);
-        let read = |it: Option<RecordRef<'_>>| self.contents.read(Timestamp::ZERO, it.as_ref());
+        let (write, may_offer) = (begun.write?, !self.open_offers.is_full());
+        let (index, others) = self.write_batches.find_open(cx, token, namespace, may_offer)?;
         if cx.store.is_settling_in(token, namespace) {
             return None;
         }
-        let pending = match cx.store.probe(token, namespace, key, read) {
-            Probe::Done(true) if may_batch(goal, &self.contents) => None,
-            Probe::Pending(read) if cx.tasks.len() < TASKS_MAX => Some(read),
-            Probe::Done(_) | Probe::Pending(_) => return None,
+        let add = is_add.then(|| Increment::new(begun.value, write.expiry, once));
+        let rounds = self.write_batches.open[index].proposer.rounds();
+        let is_blind = rounds == Rounds::One && !reads_value(goal, is_add);
+        // The ballot will be later than the clock.
+        let forgotten = || self.promises.borrow().forgotten_at(cx.store.clock_last());
+        let mut read =
+            |it: Option<&RecordRef<'_>>| OwnRecord::read(cx, goal, &add, it, &mut self.contents);
+        let own = if let Some(own) =
+            cx.store.probe_memtables(token, namespace, key, |it| read(Some(it)))
+        {
+            Probe::Done(own)
+        } else if is_blind && has_only_forgotten(cx, token, namespace, key, forgotten()) {
+            Probe::Done(read(None))
+        } else {
+            cx.store.probe(token, namespace, key, |it| read(it.as_ref()))
+        };
+        let own = match own {
+            Probe::Done(own) => Ok(own?),
+            Probe::Pending(read) if cx.tasks.len() < TASKS_MAX => Err(read),
+            Probe::Pending(_) => return None,
         };
         let version = cx.store.reserve_version(token, cx.wall).ok()?;
         let mut promises = self.promises.borrow_mut();
-        if !matches!(cx.store.ceiling_above(version.0, cx.wall), Ok(None))
+        let ceiling = cx.store.ceiling_above(version.0, cx.wall);
+        if !matches!((&ceiling, rounds), (Ok(None), _) | (Ok(_), Rounds::One))
             || promises.prepare(token, version.0, cx.network.topology.own()).is_err()
             || !promises.grant(token, version.0)
         {
@@ -428,29 +474,39 @@ impl Paxos {
             return None;
         }
         let WriteBatches { open, buffer, followers, .. } = &mut self.write_batches;
+        if let Ok(Some(lsn)) = ceiling {
+            open[index].ceiling = Some((lsn, false));
+        }
         let Batch { proposer, peers, bytes, basis, new_ttls, .. } = &mut open[index];
         let target = target.take().expect("the write has not begun");
         let mut follower = cx.timings.defer_follower(target, || label(write, namespace, key));
         if proposer.writes.is_empty() {
-            proposer.id = self.operations.skip_ids(2 * REQUESTS_MAX as u64);
+            proposer.id = self.operations.skip_ids((IDS_PER_WRITE * REQUESTS_MAX) as u64);
             *basis = basis::take(cx, &replica.tracking);
             cx.timings.track_like(None, &mut follower, label(write, namespace, key));
         }
         bytes.extend_from_slice(key);
         let key = bytes.len() - key.len()..bytes.len();
         // The usual header fits before the value.
-        let room = if matches!(goal, Goal::Write(_, Some(_))) {
-            HEADER_WITH_ID_SIZE
-        } else {
-            value::PLAIN_HEADER.len()
-        };
+        let room = if once.is_some() { HEADER_WITH_ID_SIZE } else { value::PLAIN_HEADER.len() };
         bytes.resize(key.end + room, 0);
         begun.value.copy_to(bytes);
         let value = key.end + room..bytes.len();
         let (place, follower, goal) = (self.queues.hold(token), Some(follower), *goal);
-        let (kind, expiry_ms, header) = (Kind::Delete, 0, value.start);
-        let payload =
-            FollowingWrite { follower, place, goal, write, kind, expiry_ms, key, header, value };
+        let (kind, expiry_ms, ttl_start, header) = (Kind::Delete, 0, None, value.start);
+        let payload = FollowingWrite {
+            follower,
+            place,
+            goal,
+            write,
+            add,
+            kind,
+            expiry_ms,
+            ttl_start,
+            key,
+            header,
+            value,
+        };
         let at = proposer.push(token, others.map(|it| Some(it?.node)), version, deadline, payload);
         for peer in others.into_iter().flatten() {
             if !peers.contains(&peer) {
@@ -461,11 +517,11 @@ impl Paxos {
             let (writes, earliest) = new_ttls.unwrap_or((0, start));
             *new_ttls = Some((writes | 1 << at, earliest.min(start)));
         }
-        match pending {
-            None => open[index].build(at, &mut self.contents, buffer),
-            Some(mut read) => {
+        match own {
+            Ok(own) => open[index].build(at, own, &mut self.contents, buffer),
+            Err(mut read) => {
                 // If the condition is false, an operation reads the key again.
-                if !matches!(goal, Goal::Write(Expect::Always, _)) {
+                if expect != Expect::Always {
                     read.keep_in_cache();
                 }
                 cx.tasks.read(&cx.store, read, Reader::BatchedWrite(proposer.id + at as u64));

@@ -1,13 +1,13 @@
-//! Runs the first round of a write in a [`BatchProposer`], as a node does.
+//! Runs the first attempt of a write in a [`BatchProposer`], as a node does.
 //!
 //! Invariant: such a write is the first in its queue, and its `KeyOp` gets no event until the write fails in the batch.
 
 use annulus_engine::model::{Instant, Kind, RecordRef, Timestamp, Value};
 use annulus_net::wire::status::Status;
 
-use super::{Batch, Body, Broken, NS, Rec, T, World, id};
-use crate::internal::{BatchProposer, may_batch};
-use crate::linearizable::{AcceptedState, Contents, Ended, Step};
+use super::{Batch, Body, Broken, NS, Proposal, Rec, T, World, id};
+use crate::internal::{BatchProposer, Fate, Rounds, may_batch};
+use crate::linearizable::{AcceptedState, Contents, Ended, Expect, Goal, Step};
 use crate::message::{KeyResult, Reason, Want, WriteResult};
 
 fn others(at: usize) -> [usize; 2] {
@@ -25,6 +25,9 @@ impl World {
         if !self.has_batches || self.below(4) == 0 {
             return false;
         }
+        let rounds = if self.has_offers && self.below(8) > 0 { Rounds::One } else { Rounds::Two };
+        let skips_read = rounds == Rounds::One && self.below(2) == 0;
+        let clock = self.moment(at).wall;
         let replica = &mut self.replicas[at];
         let wall = Timestamp((self.now / 1000).saturating_add_signed(replica.skew));
         if !replica.queue.is_empty()
@@ -35,11 +38,18 @@ impl World {
         }
         let (rec, machine) = (replica.taken(), &replica.ops[&op].machine);
         let (goal, deadline) = (machine.goal(), machine.deadline());
+        let is_blind = matches!(goal, Goal::Write(Expect::Always, _));
+        // Two rounds start a TTL only by the clocks of the promises, which this model omits for batches.
+        if self.wrong_clock_us.is_some() && rounds == Rounds::Two {
+            return false;
+        }
+        let is_forgotten = |it: &Rec| !it.remembers && it.stored.0.0 <= replica.clock;
+        let rec = rec.filter(|it| !(skips_read && is_blind && is_forgotten(it)));
         let own = Contents {
             accepted: AcceptedState { purged: Timestamp::ZERO, head: rec.map(|it| it.head()) },
             memory: rec.map(|it| self.memory_of(&it)).unwrap_or_default(),
         };
-        if !may_batch(&goal, &own) {
+        if !may_batch(&goal, !is_blind, &own, || Some(clock)) {
             return false;
         }
         let version = self.draw_version(at);
@@ -53,12 +63,17 @@ impl World {
             return false;
         }
         let mut batch = BatchProposer::default();
-        batch.reset(id(at));
+        batch.reset(id(at), rounds);
         batch.push(T, others(at).map(|it| Some(id(it))), version, deadline, (own, true));
         let operation = replica.ops.get_mut(&op).unwrap();
         (operation.version, operation.batch) = (Some(version), Some(batch));
         replica.queue.push_back(op);
-        others(at).into_iter().for_each(|to| self.send(at, to, op, Body::Prepare(version.0)));
+        match rounds {
+            Rounds::One => _ = self.drive_batch(at, op, |_, _| {}),
+            Rounds::Two => others(at)
+                .into_iter()
+                .for_each(|to| self.send(at, to, op, Body::Prepare(version.0))),
+        }
         true
     }
 
@@ -88,9 +103,17 @@ impl World {
                     batch.handle_reply(from, 0, ballot, &KeyResult::Conflict(seen));
                 }
                 Body::Accepted(_) => {
-                    batch.accepted(from, usize::from(is_abbreviated), WriteResult::Durable);
+                    let is_second_set = batch.rounds() == Rounds::One && from == id(at);
+                    let position = usize::from(is_abbreviated) * (1 + usize::from(is_second_set));
+                    batch.accepted(from, position, WriteResult::Durable);
                 }
-                Body::Prepare(_) | Body::Accept(..) => unreachable!("it is a reply"),
+                Body::Declined(seen) => {
+                    world.execute(at, op, vec![Step::Observe(seen)]);
+                    batch.declined(from, 0, true, Instant(world.now), Instant(world.now));
+                }
+                Body::Prepare(_) | Body::Accept(..) | Body::Offer(..) => {
+                    unreachable!("it is a reply")
+                }
             }
         })
     }
@@ -107,7 +130,7 @@ impl World {
         let Some(mut batch) = batch else { return false };
         if self.below(3) > 0 && std::mem::take(&mut batch.writes[0].payload.1) {
             let mut own = batch.writes[0].payload.0.clone();
-            batch.take_own(0, &self.replicas[at].ops[&op].machine.goal(), &mut own);
+            batch.take_own(0, &self.replicas[at].ops[&op].machine.goal(), None, &mut own);
             batch.writes[0].payload.0 = own;
         }
         event(self, &mut batch);
@@ -116,10 +139,16 @@ impl World {
         }
         let (mut steps, mut ended) = (Vec::new(), (0, 0));
         if self.below(4) > 0 {
-            batch.proposable(Instant(self.now));
+            batch.expire(Instant(self.now));
+            self.offer(at, op, &mut batch);
             batch.propose(|_, write| {
-                let until =
-                    self.append(at, op, Step::ProposeOwn, write.payload.0.memory.clone())?;
+                if let Some(offer) = self.replicas[at].ops[&op].offer.clone() {
+                    let until = self.append(at, op, &Proposal { is_early: None, ..offer })?;
+                    self.replicas[at].ops.get_mut(&op).unwrap().offer = None;
+                    return Some(until);
+                }
+                let proposal = self.build(at, op, Step::ProposeOwn, write.payload.0.memory.clone());
+                let until = self.append(at, op, &proposal)?;
                 steps.extend(others(at).map(|to| Step::Accept(id(to))));
                 Some(until)
             });
@@ -131,10 +160,18 @@ impl World {
             self.chosen_in_batch += 1;
             steps.push(Step::End(Ended::Written(batch.writes[0].version, batch.acks(0))));
         } else if failed != 0 {
-            let write = &mut batch.writes[0];
-            self.continued[usize::from(write.until.is_some())] += 1;
-            write.until.take_if(|_| self.broken == Broken::Continuation);
-            write.continue_as(&mut operation.machine, moment, &mut steps);
+            let fate = match (batch.fate(0), self.broken) {
+                (Fate::Logged, Broken::Continuation) | (Fate::Offered, Broken::OfferFate) => {
+                    Fate::Unstored
+                }
+                (fate, _) => fate,
+            };
+            self.continued[fate as usize] += 1;
+            match fate {
+                Fate::Offered => operation.version = None,
+                Fate::Unstored | Fate::Logged => operation.offer = None,
+            }
+            batch.writes[0].continue_as(fate, &mut operation.machine, moment, &mut steps);
         }
         operation.batch = (failed == 0).then_some(batch);
         self.execute(at, op, steps);

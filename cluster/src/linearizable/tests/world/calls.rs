@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use annulus_engine::model::{Dot, Instant, OriginId, Timestamp};
 use annulus_net::wire::fields::OnceId;
 
-use super::{Body, Broken, MS, Message, NS, Op, PROMISED_US, Rec, T, World, id, node_index};
+use super::{
+    Body, Broken, MS, Message, NS, Op, PROMISED_US, Proposal, Rec, T, World, id, node_index,
+};
 use crate::consensus::tests::history::{Call, CallResult, Operation};
 use crate::internal::{ClockUse, starts_too_early};
 use crate::linearizable::{Ended, Expect, Goal, Kept, KeyOp, Memory, Step, Version};
@@ -109,7 +111,8 @@ impl World {
             machine.request_clocks(ClockUse { starts_ttl, is_derived: false }, &mut steps);
             return self.execute(at, op, steps);
         }
-        let until = self.append(at, op, step, op_of.machine.memory(version));
+        let proposal = self.build(at, op, step, op_of.machine.memory(version));
+        let until = self.append(at, op, &proposal);
         let machine = &mut self.replicas[at].ops.get_mut(&op).unwrap().machine;
         match until {
             Some(_) => machine.proposed(&mut steps),
@@ -118,16 +121,9 @@ impl World {
         self.execute(at, op, steps);
     }
 
-    /// Appends a proposal to the own log if the promise still holds, and returns up to when it reserves ballots. `memory`
-    /// belongs to the client's write.
-    pub(super) fn append(
-        &mut self,
-        at: usize,
-        op: u64,
-        step: Step,
-        memory: Memory,
-    ) -> Option<Timestamp> {
-        let (moment, boot_epoch) = (self.moment(at), self.replicas[at].boot_epoch);
+    /// `memory` belongs to the client's write.
+    pub(super) fn build(&mut self, at: usize, op: u64, step: Step, memory: Memory) -> Proposal {
+        let moment = self.moment(at);
         let replica = &self.replicas[at];
         let wall = (self.now / 1000).saturating_add_signed(replica.skew);
         let op_of = &replica.ops[&op];
@@ -174,18 +170,28 @@ impl World {
         let is_hot = !self.has_cold_writes || version.1.sequence.is_multiple_of(2);
         let until =
             promised.unwrap_or(if is_hot { Timestamp(wall + PROMISED_US) } else { version.0 });
+        Proposal { rec, memory, until, is_early }
+    }
+
+    /// From now on, replicas may return the record.
+    pub(super) fn note_proposed(&mut self, Proposal { rec, memory, .. }: &Proposal) {
+        self.memories.insert(rec.stored, memory.clone());
+        self.values.extend(rec.value.map(|value| (rec.version, value)));
+    }
+
+    /// Appends a proposal to the own log if the promise still holds, and returns up to when it reserves ballots.
+    pub(super) fn append(&mut self, at: usize, op: u64, proposal: &Proposal) -> Option<Timestamp> {
+        let (moment, boot_epoch) = (self.moment(at), self.replicas[at].boot_epoch);
+        let Proposal { rec, until, is_early, .. } = *proposal;
         let is_taken = self.takes(at, at, rec, until);
-        let replica = &mut self.replicas[at];
-        let op_of = replica.ops.get_mut(&op).unwrap();
         if is_taken {
+            self.note_proposed(proposal);
+            let replica = &mut self.replicas[at];
+            let op_of = replica.ops.get_mut(&op).unwrap();
             self.ttl_proposals += u64::from(is_early.is_some());
             self.early_ttl_proposals += u64::from(is_early == Some(true));
-            self.without_prepare += u64::from(promised.is_some());
+            self.without_prepare += u64::from(op_of.machine.promised_until().is_some());
             (op_of.version, op_of.record, op_of.until) = (None, Some(rec), until);
-            self.memories.insert(rec.stored, memory);
-            if let Some(value) = rec.value {
-                self.values.insert(rec.version, value);
-            }
             let body = Body::Accept(rec, until);
             let boot_epochs = (boot_epoch, boot_epoch);
             let message = Message { from: at, to: at, boot_epochs, op, body, wall: moment.wall };
@@ -198,6 +204,7 @@ impl World {
         self.void(at, op);
         let Some(op_of) = self.replicas[at].ops.remove(&op) else { return };
         self.replicas[at].queue.retain(|other| *other != op);
+        self.replicas[at].open_offers.extend(op_of.offer.as_ref().map(|it| it.rec.stored.0));
         if let Some(rec) = op_of.record
             && (op_of.machine.is_accepted() || op_of.batch.is_some())
             && op_of.until > rec.stored.0
@@ -313,8 +320,17 @@ impl World {
         }
         let whole = BTreeMap::new();
         let until = Timestamp::ZERO;
-        let op_of =
-            Op { batch: None, machine, event, write, version: None, record: None, until, whole };
+        let op_of = Op {
+            batch: None,
+            machine,
+            event,
+            write,
+            version: None,
+            offer: None,
+            record: None,
+            until,
+            whole,
+        };
         self.replicas[at].ops.insert(op, op_of);
         if write.is_none() || !self.begin_batch(at, op) {
             self.execute(at, op, steps);

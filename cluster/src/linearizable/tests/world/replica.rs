@@ -189,6 +189,7 @@ impl World {
                 continue;
             }
             replica.purged = floor;
+            replica.promises.purge(T.partition(3), floor);
             if is_dropped {
                 replica.dropped = replica.dropped.max(floor);
             }

@@ -9,10 +9,14 @@ use crate::metadata::upgrade::LEVELS;
 const COUNT: usize = 20;
 
 pub(super) fn finalized(count: u32) -> Cluster {
+    finalized_at(count, LEVELS.highest)
+}
+
+pub(super) fn finalized_at(count: u32, level: u16) -> Cluster {
     let mut cluster = Cluster::new(count);
     for node in &cluster.nodes {
         let mut schema = node.services.schema.borrow().clone();
-        schema.raise(LEVELS.highest);
+        schema.raise(level);
         node.services.set(schema);
     }
     cluster.run(100 * MS);

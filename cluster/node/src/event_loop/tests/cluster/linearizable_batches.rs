@@ -2,7 +2,8 @@
 
 use annulus_cluster::message::batch::BatchMessage;
 
-use super::batches::{assert_nothing_in_flight, begin, finalized, keys, values};
+use super::batches::{assert_nothing_in_flight, begin, finalized, finalized_at, keys, values};
+use super::linearizable_offers::offers_in;
 use super::*;
 
 const REGISTERS: u32 = 8;
@@ -35,7 +36,7 @@ fn is_key_request(bytes: &[u8]) -> bool {
 }
 
 fn is_batch(bytes: &[u8]) -> bool {
-    BatchMessage::decode(bytes).is_some()
+    BatchMessage::decode(bytes).is_some() || offers_in(bytes).is_some()
 }
 
 fn count_in_flight(cluster: &Cluster, is_counted: fn(&[u8]) -> bool) -> usize {
@@ -82,7 +83,13 @@ fn reads_share_one_message_only_after_finalization() {
 
 #[test]
 fn writes_with_different_replicas_share_one_message_per_node() {
-    let mut cluster = with_namespace(finalized(7));
+    // With two rounds, the leader runs alone.
+    assert_one_message_per_node(finalized_at(7, 5), 2);
+    assert_one_message_per_node(finalized(7), 0);
+}
+
+fn assert_one_message_per_node(cluster: Cluster, single_requests: usize) {
+    let mut cluster = with_namespace(cluster);
     let replicas_of = |cluster: &Cluster, key: &str| {
         let partition = Token::of(NamespaceId(REGISTERS), key.as_bytes(), 3).partition(BITS);
         cluster.nodes[0].server.topology().replicas(partition).to_vec()
@@ -102,7 +109,7 @@ fn writes_with_different_replicas_share_one_message_per_node() {
     cluster.turn();
     let batches = |node: &Node| node.inbox.iter().filter(|(_, it)| is_batch(it)).count();
     assert_eq!(cluster.nodes[1..].iter().map(batches).max(), Some(1));
-    assert_eq!(count_in_flight(&cluster, is_key_request), 2, "only the leader runs alone");
+    assert_eq!(count_in_flight(&cluster, is_key_request), single_requests);
     // Only the second node runs, so its votes must count for its own keys and for no other.
     cluster.isolated.extend(3..=7);
     cluster.run(20 * MS);
@@ -180,7 +187,8 @@ fn only_a_key_that_is_written_often_is_reserved() {
         let mut requests = 0;
         while !cluster.nodes[0].answers.0.contains_key(&id[0]) {
             cluster.turn();
-            requests += count_in_flight(&cluster, is_key_request);
+            requests +=
+                count_in_flight(&cluster, |it| is_key_request(it) || offers_in(it).is_some());
         }
         assert_eq!(cluster.wait(1, id[0]).0, Status::OK);
         requests > 0

@@ -43,13 +43,19 @@ impl Lock {
 
     /// A renewal reaches only the disk of node 3, which is then cut off.
     fn strand_renewal(&mut self) {
-        self.begin_renewal(3);
+        let mut renewal = put(&self.key, Ttl::Never, Condition::IfVersion(self.version));
+        // With a trace, it takes two rounds, and its proposer logs it first.
+        if let Operation::Put(put) = &mut renewal {
+            put.options.flags = put.options.flags.with(OperationFlags::TRACE);
+        }
+        begin(&mut self.cluster, 3, [renewal].into_iter());
         let is_accept = |(_, it): &(PeerShard, Vec<u8>)| {
             matches!(PeerMessage::decode(it), Ok(PeerMessage::KeyAccept { .. }))
         };
-        while !self.cluster.nodes.iter().flat_map(|node| &node.inbox).any(is_accept) {
+        assert!((0..100).any(|_| {
             self.cluster.turn();
-        }
+            self.cluster.nodes.iter().flat_map(|node| &node.inbox).any(is_accept)
+        }));
         self.cluster.nodes.iter_mut().for_each(|node| node.inbox.clear());
         self.cluster.cut_off(3);
         self.cluster.run(TTL_MS * MS);

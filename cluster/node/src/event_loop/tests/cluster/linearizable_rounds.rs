@@ -87,6 +87,10 @@ impl BusyKey {
                     }
                     Ok(PeerMessage::KeyAsk { .. }) => rounds.promises += 1,
                     Ok(PeerMessage::KeyAccept { .. }) => rounds.proposals += 1,
+                    // An offer takes the place of the first ASK.
+                    _ if super::linearizable_offers::offers_in(bytes).is_some() => {
+                        rounds.promises += 1
+                    }
                     _ => {}
                 }
             }

@@ -5,13 +5,19 @@ use annulus_cluster::message::{Reason, WriteResult};
 use annulus_engine::sim::{Fault, Op, Rule};
 use annulus_net::wire::fields::{Condition, OnceId, Version};
 
-use super::batches::{assert_nothing_in_flight, begin, finalized};
+use super::batches::{assert_nothing_in_flight, begin, finalized, finalized_at};
 use super::linearizable_batches::with_namespace;
 use super::*;
 use crate::health::{Fault as NodeFault, Faults};
+use crate::metadata::upgrade::Feature;
 
 pub(super) const REGISTERS: NamespaceId = NamespaceId(8);
 const COUNT: usize = 12;
+
+/// Its batches take two rounds.
+pub(super) fn without_offers() -> Cluster {
+    finalized_at(3, Feature::Offers.level() - 1)
+}
 
 /// A cluster, and keys whose first replica is its first node.
 pub(super) fn prepared(cluster: Cluster) -> (Cluster, Vec<String>) {
@@ -97,7 +103,7 @@ pub(super) fn run_until_proposed(cluster: &mut Cluster) -> Vec<u64> {
 #[test]
 fn writes_share_their_messages_only_after_finalization() {
     // After finalization: those of the leader, and as many for all followers.
-    for (cluster, expected) in [(Cluster::new(3), 8 * COUNT), (finalized(3), 8 + 8)] {
+    for (cluster, expected) in [(Cluster::new(3), 8 * COUNT), (without_offers(), 8 + 8)] {
         let (mut cluster, keys) = prepared(cluster);
         let timed = |cluster: &mut Cluster| {
             let server = &mut cluster.nodes[0].server;
@@ -168,7 +174,7 @@ fn follower_remembers_its_idempotency_key_and_earlier_ones() {
 
 #[test]
 fn writes_of_one_key_keep_their_order_and_reserve_it() {
-    let (mut cluster, keys) = prepared(finalized(3));
+    let (mut cluster, keys) = prepared(without_offers());
     let twice = [&keys[..], &keys[..]].concat();
     let ids = begin_puts(&mut cluster, 1, &twice, WriteOptions::default());
     assert_eq!(run_until_proposed(&mut cluster).len(), COUNT - 1);
@@ -185,7 +191,7 @@ fn writes_of_one_key_keep_their_order_and_reserve_it() {
 
 #[test]
 fn follower_recognizes_its_own_write_after_its_votes_were_lost() {
-    let (mut cluster, keys) = prepared(finalized(3));
+    let (mut cluster, keys) = prepared(without_offers());
     let ids = begin_puts(&mut cluster, 1, &keys, if_absent());
     run_until_proposed(&mut cluster);
     cluster.nodes[2].inbox.clear();
@@ -216,7 +222,7 @@ fn followers_use_and_reach_replicas_that_read_their_keys_from_disk() {
 
 #[test]
 fn proposals_are_sent_again_to_a_busy_replica() {
-    let (mut cluster, keys) = prepared(finalized(3));
+    let (mut cluster, keys) = prepared(without_offers());
     cluster.paused = Some(3);
     let ids = begin_puts(&mut cluster, 1, &keys, if_absent());
     for id in run_until_proposed(&mut cluster) {
@@ -236,7 +242,7 @@ fn proposals_are_sent_again_to_a_busy_replica() {
 #[test]
 fn follower_without_a_majority_reports_whether_it_was_proposed() {
     for (is_proposed, expected) in [(false, Status::UNAVAILABLE), (true, Status::MAY_BE_APPLIED)] {
-        let (mut cluster, keys) = prepared(finalized(3));
+        let (mut cluster, keys) = prepared(without_offers());
         let ids = begin_puts(&mut cluster, 1, &keys, if_absent());
         if is_proposed {
             run_until_proposed(&mut cluster);
@@ -255,7 +261,7 @@ fn followers_leave_a_stalled_proposer_unless_they_are_proposed() {
         (false, 1_500, Status::BUSY),
         (true, 1_100, Status::MAY_BE_APPLIED),
     ] {
-        let (mut cluster, keys) = prepared(finalized(3));
+        let (mut cluster, keys) = prepared(without_offers());
         let ids = begin_puts(&mut cluster, 1, &keys, if_absent());
         if is_proposed {
             run_until_proposed(&mut cluster);

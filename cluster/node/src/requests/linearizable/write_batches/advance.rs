@@ -1,18 +1,19 @@
 //! Carries out the decisions of the batches of writes at the end of a loop iteration: sends, proposes and replies.
 //!
-//! Invariant: as for an operation, a record is in this shard's log before another replica is sent it, and only if the
-//! promise still holds here. Both other replicas are sent a proposal at once, because a replica accepts it only if it has
+//! Invariant: as for an operation, a record enters this shard's log only if the promise still holds here, and a write
+//! succeeds only afterwards. Both other replicas are sent a proposal at once, because a replica accepts it only if it has
 //! promised the ballot.
 
 use annulus_cluster::anti_entropy::Basis;
-use annulus_cluster::internal::{BatchedWrite, WriteSet, positions};
-use annulus_cluster::linearizable::{Goal, Step};
+use annulus_cluster::internal::{BatchedWrite, Fate, Rounds, WriteSet, positions};
+use annulus_cluster::linearizable::{Goal, Step, value};
 use annulus_cluster::message::batch::{KeyAccepts, KeyPrepares, KeyProposal};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::Value;
+use annulus_engine::model::{Kind, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Applied;
 use annulus_net::wire::fields::OperationFlags;
+use annulus_net::wire::response::WriteInfo;
 
 use super::{Batch, BatchMessage, FollowingWrite, Route, WriteBatches, record};
 use crate::accounting::timing::TrackingId;
@@ -93,6 +94,10 @@ impl Paxos {
                 spares.give_back(batch);
                 continue;
             }
+            if batch.proposer.rounds() == Rounds::One {
+                sent.push_back(batch);
+                continue;
+            }
             let Route { namespace, epoch } = batch.route;
             message.begin(|out| KeyPrepares::begin(out, batch.proposer.id, epoch, namespace));
             for BatchedWrite { token, version, stored, payload, .. } in &batch.proposer.writes {
@@ -114,6 +119,8 @@ impl Paxos {
     ) {
         let mut sent = std::mem::take(&mut self.write_batches.sent);
         sent.retain_mut(|batch| {
+            batch.proposer.expire(cx.now);
+            self.offer_writes(cx, replica, batch);
             self.propose_writes(cx, batch);
             let (chosen, failed) = batch.proposer.take_ended();
             if chosen | failed == 0 {
@@ -134,10 +141,11 @@ impl Paxos {
         self.write_batches.sent = sent;
     }
 
-    /// Appends the promised writes to the own log, and sends them to the other replicas.
+    /// Appends the promised writes to the own log, and sends them to the other replicas unless they were offered.
     fn propose_writes<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, batch: &mut Batch) {
         let Route { namespace, epoch } = batch.route;
-        let (writes @ 1.., id) = batch.proposer.proposable(cx.now) else { return };
+        let writes @ 1.. = batch.proposer.proposable() else { return };
+        let id = batch.proposer.next_set_id();
         let WriteBatches { message, tokens, .. } = &mut self.write_batches;
         tokens.clear();
         tokens.extend(positions(writes).map(|at| batch.proposer.writes[at].token));
@@ -148,11 +156,21 @@ impl Paxos {
         let (mut last, mut deadline, mut not_before) = (None, cx.now, cx.now);
         let proposed = batch.proposer.propose(|id, write| {
             let record = record(write, &batch.route, &batch.bytes);
-            let has_next = self.queues.has_next(write.payload.place);
-            let until = reserved_until(record.timestamp, write.base, has_next, wall);
+            let (until, effect) = match write.until {
+                // A disk that has become full since the offer must not leave the version reserved.
+                Some(until) => (until, Kind::Delete),
+                None => {
+                    let has_next = self.queues.has_next(write.payload.place);
+                    let until = reserved_until(record.timestamp, write.base, has_next, wall);
+                    (until, value::effect(&record, wall))
+                }
+            };
             // An operation meets the error again, and reports it.
-            let lsn = append_proposal(cx, &self.promises, epoch, &record, until, wall).ok()?;
-            message.push(|out| KeyAccepts::push(out, &KeyProposal { id, until, record }));
+            let lsn =
+                append_proposal(cx, &self.promises, epoch, &record, effect, until, wall).ok()?;
+            if write.until.is_none() {
+                message.push(|out| KeyAccepts::push(out, &KeyProposal { id, until, record }));
+            }
             let bytes = record.key.len() + record.value.len();
             sample.add(bytes);
             not_before = not_before.max(cx.throttle(bytes));
@@ -161,7 +179,9 @@ impl Paxos {
             Some(until)
         });
         let Some(applied) = last else { return };
-        batch.post(cx, None, message, proposed);
+        if batch.proposer.rounds() == Rounds::Two {
+            batch.post(cx, None, message, proposed);
+        }
         let (origin, trace) = (Some(WriteOrigin::Proposal(id)), false);
         cx.writes.push(Waiting { applied, deadline, not_before, sample, namespace, origin, trace });
     }
@@ -189,7 +209,10 @@ impl Paxos {
                 self.single.note_retryable(namespace, version.0.wall().max(cx.wall).as_millis());
             }
             let origin = write.payload.follower.take().expect("a write leaves once").origin;
-            let info = write_info(cx, version, batch.proposer.acks(at), &[]);
+            let sum = write.payload.add.map(|it| it.sum.to_le_bytes());
+            let context = sum.as_slice().as_flattened();
+            let info =
+                WriteInfo { context, ..write_info(cx, version, batch.proposer.acks(at), &[]) };
             cx.watched.usage.get_mut().enter(namespace);
             clients.answer(cx, origin, &Answer::Written(info));
             if let Some(next) = self.queues.release(token, place) {
@@ -211,25 +234,29 @@ impl Paxos {
         batch: &mut Batch,
         at: usize,
     ) {
-        let write = &mut batch.proposer.writes[at];
+        let (fate, write) = (batch.proposer.fate(at), &mut batch.proposer.writes[at]);
         let BatchedWrite { token, version, deadline, .. } = *write;
-        let FollowingWrite { place, goal, ref key, ref value, .. } = write.payload;
-        match write.until {
-            Some(_) => self.single.note_undecided(cx.store.appended()),
-            None => cx.store.void_reserved(token, version),
+        let FollowingWrite { place, goal, add, ref key, ref value, .. } = write.payload;
+        match fate {
+            Fate::Logged => self.single.note_undecided(cx.store.appended()),
+            Fate::Unstored => cx.store.void_reserved(token, version),
+            Fate::Offered => {}
         }
         let begun = Begun {
             write: Some(write.payload.write),
-            value: Value::Whole(&batch.bytes[value.clone()]),
+            value: Value::Whole(add.as_ref().map_or(&batch.bytes[value.clone()], |it| &it.delta)),
             followed_since: Some(batch.began),
             ..Begun::new(token, batch.route.namespace, &batch.bytes[key.clone()], goal)
         };
         let origin = write.payload.follower.take().expect("a write leaves once").origin;
-        let id = self.begin(cx, replica, &begun, OperationFlags::default(), deadline, Some(origin));
+        let flags = OperationFlags::default().with_if(add.is_some(), OperationFlags::ADD);
+        let id = self.begin(cx, replica, &begun, flags, deadline, Some(origin));
         let slot = self.operations.find(id).expect("an operation ends in its steps");
         let first = self.operations[slot].pop_step_if(|_| true);
         assert_eq!(first, Some(Step::Line), "a write begins by joining its queue");
         self.queues.hand_over(token, place, slot);
-        self.operations.drive(slot, |machine, out| write.continue_as(machine, cx.moment(), out));
+        self.operations[slot].offered = (fate == Fate::Offered).then_some(version);
+        let moment = cx.moment();
+        self.operations.drive(slot, |machine, out| write.continue_as(fate, machine, moment, out));
     }
 }

@@ -24,6 +24,11 @@ impl BatchMessage {
         self.push(write);
     }
 
+    #[inline]
+    pub(super) fn head_mut(&mut self) -> &mut [u8] {
+        &mut self.bytes[..self.ends[0]]
+    }
+
     /// Adds the element that `write` appends.
     #[inline]
     pub(super) fn push(&mut self, write: impl FnOnce(&mut Vec<u8>)) {

@@ -17,6 +17,7 @@
 
 mod added;
 mod keeper;
+mod redis;
 
 use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
@@ -483,7 +484,8 @@ fn spawn(
     if let Some(hook) = hook.filter(|_| !is_given("--scale-hook", &arguments.serve)) {
         command.arg("--scale-hook").arg(hook);
     }
-    command.args(&arguments.serve);
+    let offset = u16::try_from(node - 1).map_err(io::Error::other)?.saturating_mul(PORT_STEP);
+    command.args(redis::shift_ports(&arguments.serve, offset)?);
     keeper::end_with_keeper(&mut command);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn()
 }

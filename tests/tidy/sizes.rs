@@ -19,7 +19,7 @@ const LINES_MAX: &[(&str, usize)] = &[
     ("net/python/", 3_700),
     ("net/redis/", 6_900),
     ("net/wire/", 6_100),
-    ("src/", 19_600),
+    ("src/", 19_700),
     ("src/admin/", 1_100),
     ("src/arguments/", 2_300),
     ("src/config/", 3_700),

@@ -21,9 +21,9 @@ pub(crate) fn print_to_stderr(text: &str) {
     let _ = io::stderr().write_all(escape(&redact(text)).as_bytes());
 }
 
-/// Whether stdin, stdout and stderr are all terminals, so that a person can answer a question.
+/// Whether stdin and stderr are terminals, so that a person can answer a question.
 pub(crate) fn is_interactive() -> bool {
-    is_watched() && io::stdin().is_terminal()
+    io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
 /// Asks a yes-or-no question on the terminal.

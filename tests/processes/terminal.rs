@@ -223,6 +223,11 @@ fn drop_and_truncate_prompt_only_on_a_terminal() {
                 assert!(code == 4 && shown.contains("[y/N]"), "{code}: {shown}");
                 let _ = server.cli(&["get", "k", "--ns", &name]).expect_code(0);
             }
+            let mut redirected = plain_command("sh");
+            redirected.args(["-c", "\"$0\" \"$@\" >/dev/null"]).arg(binary());
+            let address = server.client.to_string();
+            let words = ["ns", command, &name, "--addr", &address];
+            assert_eq!(run_on_terminal(redirected, 200, &words, "n\n").0, 4);
             let code = match way {
                 "answer" => client_on_terminal(&server, &arguments, "y\n").0,
                 "flag" => client_on_terminal(&server, &["ns", command, &name, "--yes"], "n\n").0,

@@ -17,7 +17,17 @@ use crate::regressions::{KEYS, SECOND, check, events, options, put, start, wait,
 fn start_with_keys(namespace: NamespaceId) -> (SimCluster, ClusterOptions) {
     let options = ClusterOptions { has_cache: false, shards: 2, ..options(1, 3, namespace) };
     let mut cluster = start(&options);
-    write(&mut cluster, 0, 0..KEYS, put(namespace));
+    cluster.begin_calls(0, (0..KEYS).map(|key| PlannedCall { key, ..put(namespace) }).collect());
+    wait(&mut cluster, "the writes end", SimCluster::are_clients_idle);
+    // The simulator refuses a few messages between shards.
+    let refused = events(&cluster, namespace).iter().filter(|it| it.answer == Answer::NotStarted);
+    for key in refused.map(|it| it.key).collect::<Vec<_>>() {
+        write(&mut cluster, 0, key..key + 1, put(namespace));
+    }
+    assert_eq!(
+        events(&cluster, namespace).iter().filter_map(|it| it.receipt()).count(),
+        KEYS as usize
+    );
     cluster.drive(2 * SECOND);
     (cluster, options)
 }

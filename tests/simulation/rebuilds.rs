@@ -116,6 +116,8 @@ fn deleted_key_stays_deleted_if_the_last_tombstone_is_damaged() {
         // This keeps node 0 from compacting.
         let rule = Rule::nth(Op::Read, 1, Fault::NoDescriptor).on(&older.to_string_lossy());
         cluster.inject_disk_fault(0, 0, rule.forever());
+        // After the retry window, a linearizable delete need not read that table.
+        cluster.drive(if namespace == REGISTERS { 65 * SECOND } else { 0 });
         write(&mut cluster, 0, 0..1, PlannedCall { verb: Verb::Delete, ..put(namespace) });
         let table = flush(&mut cluster);
         // A linearizable delete is kept for two minutes, with its idempotency key.

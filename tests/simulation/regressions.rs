@@ -195,7 +195,9 @@ fn finished_write_is_not_appended_later() {
         // The promise that came with the first write expires.
         cluster.drive(SECOND);
         acceptors().for_each(|node| cluster.pause(node));
-        cluster.begin_calls(proposer, vec![PlannedCall { deadline_ms: 100, ..put(REGISTERS) }]);
+        // A write to all replicas requests promises, instead of making an offer.
+        let call = PlannedCall { deadline_ms: 100, level: Level::All, ..put(REGISTERS) };
+        cluster.begin_calls(proposer, vec![call]);
         cluster.drive(20 * MS);
         cluster.pause(proposer);
         acceptors().for_each(|node| cluster.resume(node));

@@ -147,6 +147,8 @@ struct Op {
     version: Option<Version>,
     /// Its offer, unless that is in the own log or nowhere.
     offer: Option<Proposal>,
+    /// The replicas that its batch has lost. A node sends them no offer.
+    lost: Vec<usize>,
     record: Option<Rec>,
     until: Timestamp,
     whole: BTreeMap<NodeId, Option<Rec>>,
@@ -466,6 +468,7 @@ impl World {
         self.replicas[at].recent.clear();
         let moment = self.moment(at);
         let ops: Vec<u64> = self.replicas[at].ops.keys().copied().collect();
+        self.replicas[at].ops.values_mut().for_each(|it| it.lost.push(of));
         for op in ops {
             let mut steps = Vec::new();
             if !self.drive_batch(at, op, |_, batch| batch.replica_lost(id(of)))

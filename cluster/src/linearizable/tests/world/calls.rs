@@ -327,6 +327,7 @@ impl World {
             write,
             version: None,
             offer: None,
+            lost: Vec::new(),
             record: None,
             until,
             whole,

@@ -26,7 +26,9 @@ impl World {
                 self.log(at, rec);
             }
             for to in [(at + 1) % 3, (at + 2) % 3] {
-                self.send(at, to, op, Body::Offer(rec, until, terms));
+                if !self.replicas[at].ops[&op].lost.contains(&to) {
+                    self.send(at, to, op, Body::Offer(rec, until, terms));
+                }
             }
             self.replicas[at].ops.get_mut(&op).unwrap().offer = Some(proposal);
             until

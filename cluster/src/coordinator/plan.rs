@@ -26,7 +26,7 @@ pub enum Routing {
     Fastest,
     /// A linearizable or conditional write: the first replica, so that the writes of a key queue instead of contending.
     OrderedWrite,
-    /// A linearizable get, which rarely proposes: this node, or else the first replica.
+    /// A linearizable request that rarely contends, such as a get: this node, or else the first replica.
     LinearizableGet,
     /// A request of a change feed: the replica that served the reader last, or else this node, or else the first replica.
     Changes {

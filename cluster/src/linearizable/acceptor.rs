@@ -158,7 +158,7 @@ impl Promises {
     }
 
     /// Checks that an offer may be promised and accepted in one step. The caller then either appends the record at once and
-    /// calls [`Promises::accepted`], or [prepares](Promises::prepare) the ballot while it reads the key.
+    /// calls [`Promises::accepted_record`], or [prepares](Promises::prepare) the ballot while it reads the key.
     ///
     /// # Errors
     /// A ballot that the offer had to exceed.
@@ -181,10 +181,19 @@ impl Promises {
         Ok(())
     }
 
-    /// To be called for every linearizable record that enters the log.
+    /// As [`Promises::accepted`]. It also notes the record's idempotency keys, which blind offers must keep.
     #[doc(hidden)]
     #[inline]
-    pub fn note_stored(&mut self, record: &RecordRef<'_>) {
+    pub fn accepted_record(&mut self, record: &RecordRef<'_>, proposer: NodeId, until: Timestamp) {
+        self.accepted(record.token, record.timestamp, proposer, until);
+        self.retry_window.note(record);
+    }
+
+    /// The same for [`Promises::merged`].
+    #[doc(hidden)]
+    #[inline]
+    pub fn merged_record(&mut self, record: &RecordRef<'_>) {
+        self.merged(record.token, record.timestamp);
         self.retry_window.note(record);
     }
 

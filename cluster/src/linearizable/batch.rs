@@ -64,6 +64,15 @@ pub fn positions(mut set: WriteSet) -> impl Iterator<Item = usize> {
     })
 }
 
+/// The writes at these offsets of a message that has one element for each write in `sent`.
+#[inline]
+fn at_offsets(sent: WriteSet, offsets: u128) -> WriteSet {
+    if sent & sent.wrapping_add(1) == 0 {
+        return offsets & sent;
+    }
+    positions(sent).enumerate().fold(0, |set, (offset, at)| set | (offsets >> offset & 1) << at)
+}
+
 /// Whether a batch may replace `own`, this replica's latest record, which is durable. Only a [`KeyOp`] can decide that a
 /// value has expired, so a write that `reads_value` needs a `clock` by which it is live. `clock` returns `None` while the
 /// own clock is unchecked.
@@ -137,16 +146,6 @@ impl Tally {
     fn new(node: NodeId) -> Tally {
         Tally { node, writes: 0, promised: 0, accepted: 0, lost: 0, offered: 0 }
     }
-
-    /// The writes that have these positions in the replica's request for promises.
-    #[inline]
-    fn requested(&self, offsets: u128) -> WriteSet {
-        if self.writes & self.writes.wrapping_add(1) == 0 {
-            return offsets & self.writes;
-        }
-        let all = positions(self.writes).enumerate();
-        all.fold(0, |set, (offset, at)| set | (offsets >> offset & 1) << at)
-    }
 }
 
 #[derive(Debug, Default)]
@@ -183,6 +182,15 @@ impl Votes {
 
     fn offerable(&self) -> WriteSet {
         self.preparing & !self.reading & !self.offered & self.majority(|it| !it.lost)
+    }
+
+    #[inline]
+    fn accept(&mut self, node: NodeId, writes: WriteSet) {
+        let logged = self.logged;
+        let Some(tally) = self.tally(node) else { return };
+        tally.accepted |= writes & (logged | tally.offered) & !tally.lost;
+        tally.promised |= tally.accepted;
+        self.count_acceptances();
     }
 
     #[inline]
@@ -324,7 +332,7 @@ impl<P> BatchProposer<P> {
     /// A replica has promised the ballots at these offsets of its request, and has no newer records than this one.
     pub fn promised(&mut self, from: NodeId, offsets: u128) {
         if let (Rounds::Two, Some(tally)) = (self.rounds, self.votes.tally(from)) {
-            tally.promised |= tally.requested(offsets);
+            tally.promised |= at_offsets(tally.writes, offsets);
         }
     }
 
@@ -390,17 +398,22 @@ impl<P> BatchProposer<P> {
             None => 1 << at,
             Some(set) => *self.sets.get(set)?,
         };
-        let logged = self.votes.logged;
-        let tally = self.votes.tally(from)?;
         match result {
-            WriteResult::Durable => {
-                tally.accepted |= writes & (logged | tally.offered) & !tally.lost;
-                tally.promised |= tally.accepted;
+            WriteResult::Durable => self.votes.accept(from, writes),
+            _ => {
+                let tally = self.votes.tally(from)?;
+                tally.lost |= writes & !tally.accepted;
             }
-            _ => tally.lost |= writes & !tally.accepted,
         }
-        self.votes.count_acceptances();
         None
+    }
+
+    /// A replica has synced the offers at these offsets of its share of a set. It replies to each other offer separately.
+    pub fn took_offers(&mut self, from: NodeId, at: usize, offsets: u128) {
+        let set = at.checked_sub(self.writes.len()).and_then(|set| self.sets.get(set));
+        if let (Rounds::One, Some(set)) = (self.rounds, set) {
+            self.votes.accept(from, at_offsets(set & self.writes_of(from), offsets));
+        }
     }
 
     /// The write at a position, if it is proposed and still lacks the vote of the replica.

@@ -6,7 +6,7 @@
 
 use std::rc::Rc;
 
-use super::Shard;
+use super::{Probe, Shard};
 use crate::disk::Disk;
 use crate::model::seen::SeenSet;
 use crate::model::{NamespaceId, PartitionId, RecordRef, Timestamp, Token};
@@ -96,6 +96,27 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             memory.get(token, namespace, key).filter(|it| it.timestamp > state.tables_max.get())?;
         state.memory_hits.update(|hits| hits + 1);
         Some(visit(&found))
+    }
+
+    /// As [`Shard::probe`], but returns `None` if no memtable has the key and `skips_tables` returns true.
+    #[inline]
+    pub fn probe_unless<T>(
+        &self,
+        token: Token,
+        namespace: NamespaceId,
+        key: &[u8],
+        skips_tables: impl FnOnce() -> bool,
+        visit: impl FnOnce(Option<RecordRef<'_>>) -> T,
+    ) -> Option<Probe<T, D::File>> {
+        let state = &*self.state;
+        let is_absent = match state.memory.borrow().get(token, namespace, key) {
+            Some(found) if found.timestamp > state.tables_max.get() => {
+                state.memory_hits.update(|hits| hits + 1);
+                return Some(Probe::Done(visit(Some(found))));
+            }
+            found => found.is_none(),
+        };
+        (!(is_absent && skips_tables())).then(|| self.probe(token, namespace, key, visit))
     }
 
     /// False if the filters show that no table has a record of the key above `floor`.

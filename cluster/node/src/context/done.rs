@@ -103,11 +103,19 @@ pub(crate) enum PaxosIo {
     OpenOfferRead { version: annulus_cluster::linearizable::Version, is_replaced: bool },
 }
 
+/// The fields of an ACCEPT other than its record.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Accept {
+    pub(crate) request: PeerRequest,
+    /// The proposer's topology generation.
+    pub(crate) epoch: u32,
+    /// The proposer requests a promise of its ballots up to this timestamp.
+    pub(crate) until: Timestamp,
+}
+
 /// An offer that waits until its key is read.
 pub(crate) struct WaitingOffer {
-    pub(crate) request: PeerRequest,
-    pub(crate) epoch: u32,
-    pub(crate) until: Timestamp,
+    pub(crate) accept: Accept,
     pub(crate) terms: annulus_cluster::internal::OfferTerms,
     pub(crate) record: Record,
     /// The number of restarts that the shard knew of when the offer arrived.

@@ -154,8 +154,6 @@ pub(crate) fn merge_record<D: Disk, R: Runtime>(
     wall: WallMicros,
 ) -> Result<Lsn> {
     let lsn = shard.merge_as(effect, record, wall)?;
-    let mut promises = promises.borrow_mut();
-    promises.merged(record.token, record.timestamp);
-    promises.note_stored(record);
+    promises.borrow_mut().merged_record(record);
     Ok(lsn)
 }

@@ -10,7 +10,7 @@ use annulus_engine::model::internal::HedgeDelay;
 use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef};
 use annulus_engine::shard::{Applied, Mutation};
 
-use crate::delivery::answer::Origin;
+use crate::delivery::answer::{Origin, PeerRequest};
 
 /// What waits for a write.
 #[derive(Debug)]
@@ -21,6 +21,9 @@ pub(crate) enum WriteOrigin {
     Operation(OpId),
     /// The linearizable operation with this ID, whose proposal this is.
     Proposal(u64),
+    /// Some of the offers in another proposer's message: one bit for each offer, little-endian. A `u128` would enlarge
+    /// every entry by its alignment.
+    Offers(PeerRequest, [u8; 16]),
 }
 
 /// What the metrics count of a write, or of the writes of a batch.
@@ -66,6 +69,16 @@ pub(crate) struct Waiting {
     /// `None` if it was answered already, for example at its deadline.
     pub(crate) origin: Option<WriteOrigin>,
     pub(crate) trace: bool,
+}
+
+impl Waiting {
+    /// One entry for these writes and the next one in the log.
+    #[inline]
+    pub(crate) fn followed_by(mut self, next: Waiting) -> Waiting {
+        self.sample.add(next.sample.bytes);
+        (self.applied, self.not_before) = (next.applied, self.not_before.max(next.not_before));
+        self
+    }
 }
 
 /// Waiting writes in the order of the log.
@@ -130,7 +143,9 @@ impl WriteQueue {
     /// Whether no request that this shard coordinates waits here.
     pub(crate) fn are_all_for_other_coordinators(&self) -> bool {
         let mut origins = self.waiting.iter().filter_map(|it| it.origin.as_ref());
-        origins.all(|origin| matches!(origin, WriteOrigin::Request(Origin::Replica { .. })))
+        origins.all(|origin| {
+            matches!(origin, WriteOrigin::Request(Origin::Replica { .. }) | WriteOrigin::Offers(..))
+        })
     }
 
     /// When the first answer may be sent, if only the throttle delays it.

@@ -17,8 +17,9 @@ use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::responder::Responder;
 use crate::context::writes::{Waiting, WriteOrigin};
-use crate::delivery::answer::Answer;
+use crate::delivery::answer::{Answer, Origin, PeerRequest};
 use crate::event_loop::clients::Clients;
+use crate::requests::linearizable::offers::acknowledge_offers;
 use crate::timeouts::HEDGE_NANOS_MAX;
 
 /// Answers the writes that have become visible.
@@ -56,6 +57,9 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
             WriteOrigin::Request(origin) => Some(origin),
             WriteOrigin::Operation(op) => replication.quorums.origin_of(*op),
             WriteOrigin::Proposal(id) => replication.paxos.origin_of(*id),
+            &WriteOrigin::Offers(PeerRequest { from, id }, _) => {
+                Some(&Origin::Replica { from, id })
+            }
         };
         cx.timings.logged(request, began, not_before, count);
         // Writes that other nodes coordinate are counted there, those that this shard coordinates when they
@@ -122,6 +126,9 @@ fn answer_write<D: Disk, R: Runtime>(
         WriteOrigin::Operation(op) => replication.quorums.own_part_done(cx, op, answer),
         WriteOrigin::Proposal(id) => {
             replication.paxos.logged(cx, id, !matches!(answer, Answer::Failure(_)));
+        }
+        WriteOrigin::Offers(request, taken) => {
+            acknowledge_offers(cx, request, u128::from_le_bytes(taken), answer);
         }
     }
 }

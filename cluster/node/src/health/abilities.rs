@@ -36,6 +36,8 @@ pub(crate) const STORES: Abilities = WORKS | HAS_SPACE;
 pub(crate) const STORES_PROMPTLY: Abilities = STORES | PROMPT;
 /// It misses none of the writes that other nodes acknowledge.
 pub(crate) const CURRENT: Abilities = STORES | CAUGHT_UP;
+/// A replica without these would probably decline an offer, or leave its outcome unknown.
+pub(crate) const TAKES_OFFERS: Abilities = STORES_PROMPTLY | VOTES_ON_KEYS | CAUGHT_UP;
 
 /// It is reachable, and not declared down.
 pub(crate) const PRESENT: Abilities = 1 << 13;

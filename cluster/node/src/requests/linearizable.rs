@@ -40,7 +40,7 @@ pub(crate) mod begin;
 pub(super) mod chosen;
 pub(crate) mod derived;
 mod failover;
-pub(crate) mod held;
+mod held;
 pub(crate) mod offers;
 mod one_disk;
 mod open_offers;

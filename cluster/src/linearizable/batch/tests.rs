@@ -177,3 +177,25 @@ fn offer_is_unstored_only_if_every_receiver_has_declined_it() {
     let fates = [0, 1, 2, 3].map(|at| batch.fate(at));
     assert_eq!(fates, [Fate::Unstored, Fate::Offered, Fate::Offered, Fate::Offered]);
 }
+
+#[test]
+fn shared_reply_accepts_only_the_offers_that_it_names() {
+    let [first, second, third] = [FIRST, SECOND, NodeId(4)].map(Some);
+    let replicas =
+        [[first, second], [second, third], [first, second], [first, third], [first, second]];
+    let mut batch = batch_on(&replicas, Rounds::One);
+    batch.withdraw(0b00001);
+    let id = batch.next_set_id();
+    batch.offer(|_, _| BALLOT);
+    let set = batch.position(id).unwrap();
+    // The ID of a write, of no set, and a node that was sent nothing.
+    for (from, at) in [(FIRST, 2), (FIRST, set + 1), (NodeId(5), set)] {
+        batch.took_offers(from, at, u128::MAX);
+    }
+    assert_eq!(batch.proposable(), 0);
+    // The first node was sent the last three writes.
+    batch.took_offers(FIRST, set, !0b010);
+    assert_eq!(batch.proposable(), 0b10100);
+    batch.accepted(FIRST, 3, WriteResult::Durable);
+    assert_eq!(batch.proposable(), 0b11100);
+}

@@ -5,8 +5,9 @@
 //! | 58   | `KeyOffers` | id (8), epoch (4), boot epochs of the sender (8) and the receiver (8), then id (8),    |
 //! |      |             | until (8), base (20), TTL start (8), blind (1) and record                              |
 //!
-//! A replica acknowledges the records that it takes like those of [`KeyAccepts`](super::KeyAccepts). It declines an offer
-//! with a [`PeerMessage::KeySaid`].
+//! One reply covers the offers that a replica takes at once: a [`PeerMessage::WriteDone`] if those are all, and otherwise
+//! [`KeyPromises`](super::KeyPromises). An offer that it takes later gets its own `WriteDone`, and one that it declines gets
+//! a [`PeerMessage::KeySaid`].
 //!
 //! Invariant: a replica that has declined an offer never stores its record because of that offer.
 

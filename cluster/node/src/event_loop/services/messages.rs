@@ -16,6 +16,7 @@ use annulus_net::wire::codec::Malformed;
 use crate::Replication;
 use crate::anti_entropy::streaming::{catch_up, rebuild};
 use crate::context::Context;
+use crate::context::done::Accept;
 use crate::context::responder::Responder;
 use crate::context::view::View;
 use crate::delivery::answer::{PeerRequest, Sender};
@@ -27,7 +28,6 @@ use crate::peers::links::Lane;
 use crate::replica::KeyRead;
 use crate::requests::admission::admit_peer::{Incoming, PeerVerdict};
 use crate::requests::admission::early::EarlyRequest;
-use crate::requests::linearizable::held::Accept;
 
 impl Replication {
     /// An envelope from a shard of another node, written in that node's boot epoch `boot_epoch`.

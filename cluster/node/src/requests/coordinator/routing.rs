@@ -24,8 +24,8 @@ use annulus_net::wire::status::Status;
 use super::PlacedRequest;
 use crate::context::Context;
 use crate::health::abilities::{
-    ANSWERS, Abilities, CAUGHT_UP, COMPLETE, HAS_SPACE, INTACT, PRESENT, STAMPS, STORES,
-    STORES_PROMPTLY, TAKES_FORWARDS, TIMELY, VOTES_ON_KEYS,
+    ANSWERS, Abilities, COMPLETE, HAS_SPACE, INTACT, PRESENT, STAMPS, STORES, STORES_PROMPTLY,
+    TAKES_FORWARDS, TAKES_OFFERS, TIMELY,
 };
 use crate::metadata::namespaces::Mode;
 use crate::metadata::upgrade::Feature;
@@ -137,7 +137,7 @@ fn may_offer_here<D: Disk, R: Runtime>(cx: &Context<D, R>, placed: &PlacedReques
         || !is_plain
         || !is_repeatable(request)
         || !cx.schema.has(Feature::Offers)
-        || !cx.all_can(STORES_PROMPTLY | CAUGHT_UP | VOTES_ON_KEYS)
+        || !cx.all_can(TAKES_OFFERS)
         || cx.writes.is_late
         || voting::must_sync(cx)
         || topology.other_replicas(partition).is_some()

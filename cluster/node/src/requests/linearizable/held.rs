@@ -9,20 +9,10 @@
 use ahash::AHashMap;
 use annulus_engine::model::{Record, RecordRef, Timestamp, Token};
 
-use crate::delivery::answer::PeerRequest;
+use crate::context::done::Accept;
 
 /// Further ACCEPTs are not held while the held ones use this many bytes.
 const HELD_BYTES_MAX: usize = 4 << 20;
-
-/// The fields of an ACCEPT other than its record.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Accept {
-    pub(crate) request: PeerRequest,
-    /// The proposer's topology generation.
-    pub(crate) epoch: u32,
-    /// The proposer requests a promise of its ballots up to this timestamp.
-    pub(crate) until: Timestamp,
-}
 
 #[derive(Debug)]
 pub(super) struct HeldAccept {

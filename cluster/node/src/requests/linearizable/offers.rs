@@ -10,7 +10,7 @@ use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::internal::{KeyOffers, OfferTerms};
 use annulus_cluster::linearizable::Version;
 use annulus_cluster::message::PeerMessage;
-use annulus_cluster::message::batch::KeyProposal;
+use annulus_cluster::message::batch::{KeyPromises, KeyProposal};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, Record, RecordRef, Timestamp, Token};
@@ -18,32 +18,48 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Probe;
 use annulus_net::wire::status::Status;
 
-use crate::context::done::{Done, PaxosIo, WaitingOffer};
-use crate::context::writes::Waiting;
+use crate::context::done::{Accept, Done, PaxosIo, WaitingOffer};
+use crate::context::writes::{Waiting, WriteOrigin};
 use crate::context::{Context, TASKS_MAX, TaskOwner};
-use crate::delivery::answer::{PeerRequest, Sender};
-use crate::delivery::reply::failure_of;
+use crate::delivery::answer::{Answer, Origin, PeerRequest, Sender};
 use crate::lifecycle::SafetyRule;
 use crate::peers::links::Lane;
 use crate::replica::{Replica, basis, voting};
 use crate::requests::batching::BATCH_BYTES_MAX;
 use crate::requests::linearizable::Paxos;
-use crate::requests::linearizable::held::Accept;
 use crate::requests::linearizable::serve::{Refusal, append_accepted, check_proposal};
 
-/// Whether the filters prove that this replica has no record of the key above `forgotten`. It never uses the disk.
+/// Passes the key's record to `visit`. Returns `None` instead if no memtable has a record, and the filters prove that no
+/// table has one above `forgotten`, or if `is_known` says that the proposer has all that the tables contain.
 #[inline]
-pub(super) fn has_only_forgotten<D: Disk, R: Runtime>(
+pub(super) fn probe_base<D: Disk, R: Runtime, T>(
     cx: &Context<D, R>,
-    token: Token,
-    namespace: NamespaceId,
-    key: &[u8],
-    forgotten: Timestamp,
-) -> bool {
-    let store = &cx.store;
-    !store.has_in_memtable_above(token, namespace, key, forgotten)
-        && !store.is_unknown(token)
-        && !store.may_have_above(token, namespace, key, forgotten)
+    (token, namespace, key): (Token, NamespaceId, &[u8]),
+    forgotten: impl FnOnce() -> Option<Timestamp>,
+    is_known: impl FnOnce() -> bool,
+    visit: impl FnOnce(Option<RecordRef<'_>>) -> T,
+) -> Option<Probe<T, D::File>> {
+    let has_only_forgotten = |floor| {
+        !cx.store.is_unknown(token) && !cx.store.may_have_above(token, namespace, key, floor)
+    };
+    let skips_tables = || forgotten().is_some_and(has_only_forgotten) || is_known();
+    cx.store.probe_unless(token, namespace, key, skips_tables, visit)
+}
+
+/// Replies for the offers of a message that entered the log together, if there were others.
+pub(crate) fn acknowledge_offers<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    PeerRequest { from, id }: PeerRequest,
+    taken: u128,
+    answer: &Answer<'_>,
+) {
+    if matches!(answer, Answer::Failure(_)) || cx.store.durability_window_ms() != 0 {
+        // This reply counts as an acceptance of no offer.
+        return cx.answer_replica(from, id, answer);
+    }
+    cx.network
+        .outbox
+        .post_promise(from, None, |out| KeyPromises { id, promised: taken }.encode(out));
 }
 
 /// Declines all offers of a message, because this replica cannot vote on them.
@@ -75,7 +91,7 @@ fn decline<D: Disk, R: Runtime>(
 }
 
 impl Paxos {
-    /// The offers of another proposer. They share a reply if all of them wait only for the log.
+    /// The offers of another proposer. Those that wait only for the log share a reply.
     pub(crate) fn handle_offers<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
@@ -90,8 +106,8 @@ impl Paxos {
         {
             return decline_all(cx, from, offers);
         }
-        let mut count = 0;
-        for element in offers.offers() {
+        let (mut count, mut taken, mut shared) = (0, 0u128, None::<Waiting>);
+        for (offset, element) in offers.offers().enumerate() {
             count += 1;
             let Ok((KeyProposal { id, until, record }, terms)) = element else {
                 cx.count_peer_refusal(from);
@@ -99,11 +115,23 @@ impl Paxos {
             };
             let accept = Accept { request: PeerRequest { from, id }, epoch: offers.epoch, until };
             match self.take_offer(cx, replica, sender, accept, &terms, &record) {
-                Ok(waiting) => self.appended.extend(waiting),
+                Ok(Some(next)) => {
+                    taken |= 1 << offset;
+                    shared = Some(match shared {
+                        Some(earlier) => earlier.followed_by(next),
+                        None => next,
+                    });
+                }
+                Ok(None) => {}
                 Err(refusal) => decline(cx, accept.request, record.timestamp, refusal),
             }
         }
-        self.acknowledge_appended(cx, PeerRequest { from, id: offers.id }, count);
+        let Some(shared) = shared else { return };
+        let origin = match taken.count_ones() == count {
+            true => WriteOrigin::Request(Origin::Replica { from, id: offers.id }),
+            false => WriteOrigin::Offers(PeerRequest { from, id: offers.id }, taken.to_le_bytes()),
+        };
+        cx.writes.push(Waiting { origin: Some(origin), ..shared });
     }
 
     /// Returns the reply that waits for the log, unless a task replies.
@@ -129,16 +157,16 @@ impl Paxos {
         if cx.store.is_settling_in(token, namespace) && cx.services.obeys(SafetyRule::AwaitLogged) {
             return self.read_for_offer(cx, accept, terms, record);
         }
-        let in_memtable = cx.store.probe_memtables(token, namespace, key, |it| Some(it.version()));
-        if let Some(stored) = in_memtable {
-            check_base(cx, terms, stored, forgotten, ballot)?;
-        } else if !(terms.is_blind && has_only_forgotten(cx, token, namespace, key, forgotten))
-            && !basis::has_nothing_new(cx, &replica.tracking, sender, token, namespace, key)
-        {
-            match cx.store.probe(token, namespace, key, |it| it.map(|it| it.version())) {
-                Probe::Done(stored) => check_base(cx, terms, stored, forgotten, ballot)?,
-                Probe::Pending(_) => return self.read_for_offer(cx, accept, terms, record),
-            }
+        let is_known =
+            || basis::has_nothing_new(cx, &replica.tracking, sender, token, namespace, key);
+        let (blind, version) = (
+            || terms.is_blind.then_some(forgotten),
+            |it: Option<RecordRef<'_>>| it.map(|it| it.version()),
+        );
+        match probe_base(cx, (token, namespace, key), blind, is_known, version) {
+            Some(Probe::Done(stored)) => check_base(cx, terms, stored, forgotten, ballot)?,
+            Some(Probe::Pending(_)) => return self.read_for_offer(cx, accept, terms, record),
+            None => {}
         }
         append_accepted(cx, &self.promises, accept, record).map_err(Refusal::Status)
     }
@@ -155,13 +183,12 @@ impl Paxos {
         if cx.tasks.len() >= TASKS_MAX || record.key.len() + record.value.len() > BATCH_BYTES_MAX {
             return Err(Refusal::Status(Status::BUSY));
         }
-        let Accept { request, epoch, until } = accept;
-        let prepared =
-            self.promises.borrow_mut().prepare(record.token, record.timestamp, request.from.node);
+        let proposer = accept.request.from.node;
+        let prepared = self.promises.borrow_mut().prepare(record.token, record.timestamp, proposer);
         prepared.map_err(Refusal::Conflict)?;
         self.held.promise_waits(record.token, record.timestamp);
         let (terms, record, restarts) = (*terms, record.to_owned(), self.restarts);
-        let offer = Box::new(WaitingOffer { request, epoch, until, terms, record, restarts });
+        let offer = Box::new(WaitingOffer { accept, terms, record, restarts });
         let shard = cx.store.clone();
         cx.spawn_for(TaskOwner::Peer, async move {
             let Record { token, namespace, ref key, .. } = offer.record;
@@ -179,14 +206,10 @@ impl Paxos {
         offer: &WaitingOffer,
         stored: Result<Option<Version>, Error>,
     ) {
-        let (&WaitingOffer { request, epoch, until, .. }, record) = (offer, offer.record.as_ref());
-        let (accept, token, ballot) =
-            (Accept { request, epoch, until }, record.token, record.timestamp);
+        let (accept, record) = (offer.accept, offer.record.as_ref());
+        let (token, ballot) = (record.token, record.timestamp);
         let take = || {
-            let stored = stored.map_err(|error| {
-                cx.damage_met |= matches!(error, Error::Corrupt { .. });
-                Refusal::Status(failure_of(&error, "").status)
-            })?;
+            let stored = stored.map_err(|error| Refusal::of_failed_read(cx, &error))?;
             check_offer(cx, accept, &record)?;
             let forgotten = self.promises.borrow().forgotten_at(ballot);
             check_base(cx, &offer.terms, stored, forgotten, ballot)?;
@@ -197,7 +220,7 @@ impl Paxos {
         };
         match take() {
             Ok(waiting) => waiting.into_iter().for_each(|it| cx.writes.push(it)),
-            Err(refusal) => decline(cx, request, ballot, refusal),
+            Err(refusal) => decline(cx, accept.request, ballot, refusal),
         }
         self.release_held(cx, token, ballot);
     }

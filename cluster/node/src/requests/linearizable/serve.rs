@@ -27,7 +27,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Probe};
 use annulus_net::wire::status::Status;
 
-use crate::context::done::{Done, KeyQuery, PaxosIo, Reader};
+use crate::context::done::{Accept, Done, KeyQuery, PaxosIo, Reader};
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, Network, TASKS_MAX, TaskOwner};
 use crate::delivery::answer::{Origin, PeerRequest, Sender};
@@ -38,7 +38,7 @@ use crate::peers::links::Lane;
 use crate::replica::voting::{self, NoVote, is_synced, must_sync};
 use crate::replica::{Replica, basis};
 use crate::requests::linearizable::Paxos;
-use crate::requests::linearizable::held::{Accept, HeldAccept};
+use crate::requests::linearizable::held::HeldAccept;
 
 /// Why a replica does not return what it holds.
 #[derive(Clone, Copy)]
@@ -46,6 +46,16 @@ pub(super) enum Refusal {
     /// It has promised or stored this ballot.
     Conflict(Timestamp),
     Status(Status),
+}
+
+impl Refusal {
+    pub(super) fn of_failed_read<D: Disk, R: Runtime>(
+        cx: &mut Context<D, R>,
+        error: &Error,
+    ) -> Refusal {
+        cx.damage_met |= matches!(error, Error::Corrupt { .. });
+        Refusal::Status(failure_of(error, "").status)
+    }
 }
 
 impl From<Refusal> for KeyResult<'_> {
@@ -276,11 +286,10 @@ impl Paxos {
             _ if cx.is_fenced(epoch, token) => Err(Refusal::Status(Status::UNAVAILABLE)),
             Ok(record) => self.show(&mut cx.network, time, &query, record.as_ref()),
             Err(error) => {
-                cx.damage_met |= matches!(error, Error::Corrupt { .. });
                 if let Some(slot) = self.operations.find(id).filter(|_| from.is_none()) {
                     self.operations[slot].has_read_failed = true;
                 }
-                Err(Refusal::Status(failure_of(error, "").status))
+                Err(Refusal::of_failed_read(cx, error))
             }
         };
         self.finish_query(cx, &query, served);
@@ -415,26 +424,11 @@ impl Paxos {
             let waiting = self.hold_or_accept(cx, request, &record);
             self.appended.extend(waiting);
         }
-        self.acknowledge_appended(cx, PeerRequest { from, id: accepts.id }, count);
-    }
-
-    /// Queues the replies in `appended` behind the log: one for the whole batch if all its `count` records are there.
-    #[inline]
-    pub(super) fn acknowledge_appended<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        PeerRequest { from, id }: PeerRequest,
-        count: usize,
-    ) {
         if self.appended.len() == count
-            && let Some(mut last) = self.appended.pop()
+            && let Some(mut all) = self.appended.drain(..).reduce(Waiting::followed_by)
         {
-            for Waiting { sample, not_before, .. } in self.appended.drain(..) {
-                last.sample.add(sample.bytes);
-                last.not_before = last.not_before.max(not_before);
-            }
-            last.origin = Some(WriteOrigin::Request(Origin::Replica { from, id }));
-            cx.writes.push(last);
+            all.origin = Some(WriteOrigin::Request(Origin::Replica { from, id: accepts.id }));
+            cx.writes.push(all);
         }
         self.appended.drain(..).for_each(|waiting| cx.writes.push(waiting));
     }
@@ -563,9 +557,7 @@ pub(super) fn append_accepted<D: Disk, R: Runtime>(
     let lsn = ceiling
         .and_then(|()| cx.store.merge_as(value::effect(record, cx.wall), record, cx.wall))
         .map_err(|error| failure_of(&error, "").status)?;
-    let mut promises = promises.borrow_mut();
-    promises.accepted(record.token, record.timestamp, from.node, until);
-    promises.note_stored(record);
+    promises.borrow_mut().accepted_record(record, from.node, until);
     if must_sync(cx) {
         let shard = cx.store.clone();
         cx.spawn_for(TaskOwner::Peer, async move {

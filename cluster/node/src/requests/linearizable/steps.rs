@@ -76,9 +76,7 @@ pub(super) fn append_proposal<D: Disk, R: Runtime>(
     }
     cx.store.ceiling_before(until, wall).map_err(NotAppended::Log)?;
     let lsn = cx.store.apply_reserved_as(effect, record, wall).map_err(NotAppended::Log)?;
-    let mut promises = promises.borrow_mut();
-    promises.accepted(record.token, record.timestamp, own, until);
-    promises.note_stored(record);
+    promises.borrow_mut().accepted_record(record, own, until);
     Ok(lsn)
 }
 

@@ -53,7 +53,7 @@ use crate::metrics::Stage;
 use crate::peers::links::Lane;
 use crate::replica::{Replica, basis, voting};
 use crate::requests::batching::{BATCH_BYTES_MAX, FOLLOWER_BYTES_MAX, OPEN_MAX, Spares};
-use crate::requests::linearizable::offers::has_only_forgotten;
+use crate::requests::linearizable::offers::probe_base;
 use crate::requests::linearizable::operation::{Increment, Write};
 use crate::requests::linearizable::{Begun, Paxos, Resend, Slot};
 
@@ -108,8 +108,10 @@ struct Batch {
     is_closed: bool,
     /// From before the reads of all own records.
     basis: Option<Basis>,
-    /// Its offers wait until the log is durable up to this ceiling, and whether a task waits for that.
-    ceiling: Option<(Lsn, bool)>,
+    /// Its offers wait until the log is durable up to this ceiling.
+    ceiling: Option<Lsn>,
+    /// A task waits for that.
+    is_ceiling_awaited: bool,
     began: Instant,
     bytes: Vec<u8>,
     /// The writes that start a TTL, and the earliest of those starts.
@@ -357,7 +359,7 @@ impl WriteBatches {
         }
         let mut batch = self.spares.take();
         (batch.route, batch.began, batch.new_ttls) = (route, cx.now, None);
-        (batch.is_closed, batch.ceiling) = (false, None);
+        (batch.is_closed, batch.ceiling, batch.is_ceiling_awaited) = (false, None, false);
         batch.bytes.clear();
         batch.peers.clear();
         batch.proposer.reset(cx.network.topology.own(), rounds);
@@ -368,7 +370,7 @@ impl WriteBatches {
 }
 
 impl Paxos {
-    /// A replica has promised ballots of a batch.
+    /// A replica has promised ballots of a batch, or has taken some of a set of offers.
     pub(crate) fn promised<D: Disk, R: Runtime>(
         &mut self,
         cx: &Context<D, R>,
@@ -376,10 +378,13 @@ impl Paxos {
         reply: &KeyPromises,
     ) {
         let from = sender.from.node;
-        if let Some((batch, 0)) = self.write_batches.find_for_reply(cx.now, reply.id) {
-            cx.timings.waited(batch.timed(batch.proposer.remaining()), from);
+        let Some((batch, at)) = self.write_batches.find_for_reply(cx.now, reply.id) else { return };
+        cx.timings.waited(batch.timed(batch.proposer.remaining()), from);
+        if at == 0 {
             batch.note_clock(cx.clock_of_promise(sender.clock));
             batch.proposer.promised(from, reply.promised);
+        } else {
+            batch.proposer.took_offers(from, at, reply.promised);
         }
     }
 
@@ -444,19 +449,13 @@ impl Paxos {
         let rounds = self.write_batches.open[index].proposer.rounds();
         let is_blind = rounds == Rounds::One && !reads_value(goal, is_add);
         // The ballot will be later than the clock.
-        let forgotten = || self.promises.borrow().forgotten_at(cx.store.clock_last());
-        let mut read =
-            |it: Option<&RecordRef<'_>>| OwnRecord::read(cx, goal, &add, it, &mut self.contents);
-        let own = if let Some(own) =
-            cx.store.probe_memtables(token, namespace, key, |it| read(Some(it)))
-        {
-            Probe::Done(own)
-        } else if is_blind && has_only_forgotten(cx, token, namespace, key, forgotten()) {
-            Probe::Done(read(None))
-        } else {
-            cx.store.probe(token, namespace, key, |it| read(it.as_ref()))
+        let forgotten =
+            || is_blind.then(|| self.promises.borrow().forgotten_at(cx.store.clock_last()));
+        let mut read = |it: Option<RecordRef<'_>>| {
+            OwnRecord::read(cx, goal, &add, it.as_ref(), &mut self.contents)
         };
-        let own = match own {
+        let own = probe_base(cx, (token, namespace, key), forgotten, || false, &mut read);
+        let own = match own.unwrap_or_else(|| Probe::Done(read(None))) {
             Probe::Done(own) => Ok(own?),
             Probe::Pending(read) if cx.tasks.len() < TASKS_MAX => Err(read),
             Probe::Pending(_) => return None,
@@ -475,7 +474,7 @@ impl Paxos {
         }
         let WriteBatches { open, buffer, followers, .. } = &mut self.write_batches;
         if let Ok(Some(lsn)) = ceiling {
-            open[index].ceiling = Some((lsn, false));
+            open[index].ceiling = Some(lsn);
         }
         let Batch { proposer, peers, bytes, basis, new_ttls, .. } = &mut open[index];
         let target = target.take().expect("the write has not begun");

@@ -247,6 +247,37 @@ fn replica_that_must_read_its_disk_takes_the_offer_and_the_accepts_behind_it() {
 }
 
 #[test]
+fn offers_share_a_reply_although_one_waits_for_the_disk() {
+    let (mut cluster, keys) = prepared(finalized(3));
+    cluster.lossy = Some(Lane::Background);
+    put_all(&mut cluster, 1, &keys[1..2], WriteOptions::default());
+    cluster.run(200 * MS);
+    cluster.executor.run(cluster.nodes[2].server.shard().flush()).unwrap();
+    cluster.nodes[2].disk.inject(Rule::nth(Op::Read, 1, Fault::Delay(SECOND)).forever());
+    cluster.paused = Some(2);
+    let ids = begin_puts(&mut cluster, 1, &keys, WriteOptions::default());
+    let mut names = messages(&mut cluster);
+    names.retain(|it| *it != "key_offers");
+    assert_eq!(names, ["key_batch"]);
+    assert_eq!(cluster.nodes[0].answers.0.len(), ids.len() - 1);
+    assert_eq!(stored(&cluster, 1, &keys[1..2]), stored(&cluster, 2, &keys[1..2]));
+    cluster.paused = None;
+    let versions = written(&mut cluster, 1, &ids);
+    cluster.run(2 * SECOND);
+    (1..=3).for_each(|node| assert_eq!(stored(&cluster, node, &keys), versions));
+}
+
+#[test]
+fn key_that_was_written_recently_is_offered_again() {
+    let (mut cluster, keys) = prepared(finalized(3));
+    for _ in 0..4 {
+        let ids = begin_puts(&mut cluster, 1, &keys, WriteOptions::default());
+        assert_eq!(messages(&mut cluster), ONE_ROUND);
+        written(&mut cluster, 1, &ids);
+    }
+}
+
+#[test]
 fn write_takes_two_rounds_while_a_near_replica_is_down() {
     let (mut cluster, keys) = prepared(finalized(3));
     cluster.cut_off(3);
@@ -288,6 +319,34 @@ fn open_offer_ends_although_its_proposer_has_a_full_disk() {
     cluster.run(8 * SECOND);
     assert!(is_announced_beyond(&cluster, ballot));
     assert_eq!(stored(&cluster, 1, &keys), stored(&cluster, 2, &keys));
+}
+
+#[test]
+fn offer_is_not_voided_because_of_a_later_proposal_that_the_log_loses() {
+    let (mut cluster, keys) = prepared(finalized(3));
+    let options = with_id(&cluster, 1, 0);
+    let ids = begin_puts(&mut cluster, 1, &keys[..1], options);
+    let (ballot, dot) = run_until_offered(&mut cluster);
+    // The second node takes the offer. The third one declines it, and promises the next ballot.
+    let offer = cluster.nodes[2].inbox.iter_mut().find(|it| offers_in(&it.1).is_some());
+    offer.unwrap().1[21..29].fill(0);
+    cluster.nodes[1].disk.inject(Rule::nth(Op::Write, 1, Fault::Delay(SECOND)).on(".log"));
+    cluster.turn();
+    cluster.cut_off(2);
+    cluster.nodes[0].disk.inject(Rule::nth(Op::Write, 1, Fault::Eio).on(".log"));
+    statuses(&mut cluster, &ids);
+    for _ in 0..300 {
+        cluster.run(10 * MS);
+        let has_record = stored(&cluster, 1, &keys).iter().any(|it| it.timestamp >= ballot);
+        assert!(has_record || !cluster.nodes[0].server.shard().has_seen(token(&keys[0]), dot));
+    }
+    let counters = cluster.nodes[0].server.snapshot(&Census::default()).metrics.counters;
+    assert_eq!(counters.log_reopened, 1);
+    cluster.isolated.clear();
+    cluster.meet();
+    cluster.run(10 * SECOND);
+    assert!(is_announced_beyond(&cluster, ballot));
+    (2..=3).for_each(|node| assert_eq!(stored(&cluster, node, &keys), stored(&cluster, 1, &keys)));
 }
 
 #[test]

@@ -13,16 +13,11 @@ use super::build::reads_value;
 use super::{Batch, FollowingWrite, record};
 use crate::context::Context;
 use crate::context::done::{Done, PaxosIo};
-use crate::health::abilities::{
-    ANSWERS, Abilities, CAUGHT_UP, STORES_PROMPTLY, TIMELY, VOTES_ON_KEYS,
-};
+use crate::health::abilities::{ANSWERS, TAKES_OFFERS, TIMELY};
 use crate::metadata::upgrade::Feature;
 use crate::replica::Replica;
 use crate::requests::linearizable::Paxos;
 use crate::requests::linearizable::steps::reserved_until;
-
-/// A replica without these would probably decline an offer, or leave its outcome unknown.
-const TAKES_OFFERS: Abilities = STORES_PROMPTLY | VOTES_ON_KEYS | CAUGHT_UP;
 
 /// A shard that makes offers renews its ceiling this long before it is reached, in microseconds.
 const CEILING_LEAD_US: u64 = 100_000;
@@ -57,11 +52,10 @@ impl Batch {
     /// Whether the own promises survive a crash. If not, the batch is advanced again when they do.
     #[inline]
     fn has_durable_ceiling<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) -> bool {
-        let Some((lsn, is_awaited)) = self.ceiling.filter(|it| cx.store.durable() < it.0) else {
+        let Some(lsn) = self.ceiling.filter(|it| cx.store.durable() < *it) else {
             return true;
         };
-        if !is_awaited {
-            self.ceiling = Some((lsn, true));
+        if !std::mem::replace(&mut self.is_ceiling_awaited, true) {
             let (shard, id) = (cx.store.clone(), self.proposer.id);
             cx.spawn(async move {
                 let is_synced = shard.wait_durable(lsn).await.is_ok();
@@ -94,8 +88,8 @@ impl Paxos {
         batch.proposer.offer(|id, write| {
             let record = record(write, &batch.route, &batch.bytes);
             let FollowingWrite { place, ttl_start, ref goal, ref add, .. } = write.payload;
-            let until =
-                reserved_until(record.timestamp, write.base, self.queues.has_next(place), wall);
+            // A recent write is no reason to reserve the key: the next offer takes one round too, and shares its messages.
+            let until = reserved_until(record.timestamp, None, self.queues.has_next(place), wall);
             let forgotten = self.promises.borrow().forgotten_at(record.timestamp);
             let reads_value = reads_value(goal, add.is_some());
             let terms = OfferTerms::new(write.stored, reads_value, forgotten, ttl_start);

@@ -33,6 +33,8 @@ pub(super) enum Workload {
     Zipf4,
     GetLight,
     GetDuringPut,
+    #[value(name = "ycsb-a-250")]
+    YcsbA250,
     #[value(name = "ycsb-a-5000")]
     YcsbA5000,
     #[value(name = "range-4")]
@@ -77,6 +79,7 @@ impl Workload {
             Self::Zipf4 => "skewed reads (YCSB C), 4 at a time",
             Self::GetLight => "reads at 2,000/s",
             Self::GetDuringPut => "reads at 2,000/s during full-speed overwrites",
+            Self::YcsbA250 => "reads and writes (YCSB A) at 250/s",
             Self::YcsbA5000 => "reads and writes (YCSB A) at 5,000/s",
             Self::Range4 => "pages of 50 items, 4 at a time",
             Self::Reverse4 => "pages of 50 items in reverse, 4 at a time",
@@ -91,6 +94,7 @@ impl Workload {
             Self::Put16 => "--workload put --depth 16".to_owned(),
             Self::Get4 => format!("--workload get --depth {DISK_DEPTH}"),
             Self::Zipf4 => format!("--workload c --depth {DISK_DEPTH}"),
+            Self::YcsbA250 => "--workload a --depth 16 --rate 250".to_owned(),
             Self::YcsbA5000 => "--workload a --depth 16 --rate 5000".to_owned(),
             Self::Range4 => format!("--workload get --page 50 --depth {DISK_DEPTH}"),
             Self::Reverse4 => format!("{} --reverse", Self::Range4.flags()),
@@ -103,7 +107,7 @@ impl Workload {
     /// The figure that the chart shows.
     pub(super) fn metric(self) -> Metric {
         match self {
-            Self::GetLight | Self::YcsbA5000 => Metric::Cpu,
+            Self::GetLight | Self::YcsbA250 | Self::YcsbA5000 => Metric::Cpu,
             Self::GetDuringPut => Metric::ReadP99,
             _ => Metric::Throughput,
         }
@@ -114,7 +118,10 @@ impl Workload {
     }
 
     fn writes(self) -> bool {
-        matches!(self, Self::Put1 | Self::Put16 | Self::GetDuringPut | Self::YcsbA5000)
+        matches!(
+            self,
+            Self::Put1 | Self::Put16 | Self::GetDuringPut | Self::YcsbA250 | Self::YcsbA5000
+        )
     }
 
     /// Fills the caches before reads in a closed loop are measured. Lets a JVM adapt its code to any workload.

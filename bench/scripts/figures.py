@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the figures in docs/benchmarking/figures.md, running Annulus and a rival alternately.
+"""Generates docs/benchmarking/figures.md, or makes single comparisons of Annulus and a rival.
 
     bench/scripts/figures.py page     regenerates the whole page; see `page --help`
     bench/scripts/figures.py [--runs 5] [--seconds 3] [--dir DIR] [--baseline PROGRAM] SECTION...

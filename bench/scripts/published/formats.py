@@ -1,20 +1,19 @@
-"""Formats the figures as Markdown, and reads them from the output of other scripts."""
+"""Formats the figures as Markdown."""
 
 from __future__ import annotations
 
-import re
 import textwrap
 from collections.abc import Iterable, Sequence
 
-from launcher import BenchmarkError
-
 WIDTH = 120
+# The names in the reports of `annulus-bench`, and on the page.
+PERCENTILES = {"p50": "p50", "p90": "p90", "p99": "p99", "p999": "p99.9"}
 
 
 def number(value: float) -> str:
-    """Three significant digits, and at most three decimals."""
-    value = float(f"{value:.3g}")
-    return f"{value:,.{sum(value < limit for limit in (100, 10, 1))}f}"
+    """Two significant digits, and at most three decimals."""
+    value = float(f"{value:.2g}")
+    return f"{value:,.{sum(value < limit for limit in (10, 1, 0.1))}f}"
 
 
 def cell(value: object) -> str:
@@ -40,11 +39,3 @@ def wrap(text: str, indent: str = "", width: int = WIDTH) -> str:
 
 def shell_block(commands: Iterable[str]) -> str:
     return "\n".join(["```sh", *(wrap(it, "    ", WIDTH - 2).replace("\n", " \\\n") for it in commands), "```"])
-
-
-def numbers(pattern: str, output: str, count: int) -> list[float]:
-    """The numbers at the `#` of a regular expression, which must match `count` times."""
-    found = re.findall(pattern.replace("#", r"(\d[\d,.]*(?:e[+-]\d+)?)"), output, re.MULTILINE)
-    if len(found) != count:
-        raise BenchmarkError(f"expected {count} results like `{pattern}`, but found {len(found)} in:\n{output}")
-    return [float(it.replace(",", "")) for it in found]

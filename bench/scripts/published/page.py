@@ -1,4 +1,4 @@
-"""Measures all figures with one build on this machine, and rewrites docs/benchmarking/figures.md and its images.
+"""Measures all figures with one build on this machine, and rewrites docs/benchmarking/figures.md and its image.
 
 Run it as root on an idle machine. It first lists the programs that are missing, and changes the manual only when
 every section has succeeded. The page's text is in bench/scripts/published.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import hashlib
+import json
 import os
 import platform
 import re
@@ -16,16 +17,15 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from launcher import BenchmarkError, output_of, stolen_seconds
 
-from . import clusters, features, single
-from .formats import shell_block, wrap
-from .runner import NAMES, ROCKSDB, ROOT, Runner, version_of
+from . import busy_drive, clusters, nine_nodes, single
+from .formats import number, shell_block, wrap
+from .runner import NAMES, ROOT, Runner, version_of
 
-STOLEN_FRACTION_MAX = 0.01
 ETCD_VERSION_MIN = [3, 7]
 
 
@@ -34,28 +34,30 @@ class Section:
     name: str
     title: str
     measure: Callable[[Runner], Iterator[str]]
-    # Programs in PATH or, with a slash, relative to the build.
+    # Programs in PATH.
     requires: Sequence[str] = ()
 
 
-CLUSTERS = ("annulus-cassandra", "etcd")
-REDIS = ("redis-server", "valkey-server")
+@dataclass(frozen=True)
+class Measured:
+    """What `--resume` keeps of a section."""
+
+    text: str
+    seconds: float
+    stolen_seconds: float
+
+
+FAILOVER = Section("failover", "One node fails", clusters.failover, ("etcd", "ip", "nft", "mkfs.ext4", "fsfreeze"))
+# docs/operating/capacity.md links to "Three nodes", and relies on the CPU time in the next section too.
 SECTIONS = (
-    Section("cluster", "Three nodes with data on disk", clusters.from_disk),
-    Section("failover", "One node fails", clusters.failover, (*CLUSTERS, "ip", "nft", "mkfs.ext4", "fsfreeze")),
-    Section("three", "Three nodes", clusters.three_nodes, (*CLUSTERS, "valkey-server")),
-    Section("idle", "Idle nodes", clusters.idle),
-    Section("disk", "Data larger than memory", single.from_disk, ("kvrocks",)),
-    Section("sustained", "Sustained writes", single.sustained_writes),
-    Section("one", "One node", single.one_node, (*REDIS, "memcached")),
-    Section("durable", "Durable writes", single.durable_writes, ("redis-server",)),
-    Section("redis", "The Redis port", features.redis_port, (*REDIS, "redis-benchmark", "redis-cli")),
-    Section("threads", "Without io_uring", single.without_io_uring, ("valkey-server", "kvrocks")),
-    Section("items", "Ordered items", features.items, ("kvrocks",)),
-    Section("quotas", "Quotas", features.quotas),
-    Section("changes", "The change feed", features.changes),
-    Section("drivers", "Drivers", features.drivers, (features.RUST_DRIVER, "go", "javac", "mvn")),
-    Section("engine", "The engine compared with RocksDB", single.engine, (ROCKSDB,)),
+    FAILOVER,
+    Section("three", "Three nodes", clusters.in_memory, ("etcd", "valkey-server")),
+    Section("latency", "Latency at a fixed rate", clusters.latency, ("etcd", "valkey-server")),
+    Section("cluster", "Three nodes with data on disk", clusters.on_disk),
+    Section("nine", "Nine nodes", nine_nodes.measure),
+    Section("drive", "A busy drive", busy_drive.measure, ("cc",)),
+    Section("one", "One node", single.in_memory, ("valkey-server",)),
+    Section("disk", "One node with data on disk", single.on_disk, ("kvrocks",)),
 )
 
 INTRODUCTION = """\
@@ -68,14 +70,19 @@ generates it from [one build on one machine](#machine-and-method). The figures d
 
 *Depth* is the number of requests in flight per connection. *CPU* is the CPU time of all servers per operation."""
 
-METHOD = """\
+METHOD = f"""\
 Unless a section states otherwise:
 
-- Each node runs one shard. The load generator and Cassandra's driver share one core. Each server is pinned to one of
-  the others, so three servers share a core if the machine has two.
-- The load generator opens 50 connections over loopback. Annulus receives its native protocol.
+- Each node runs one shard. The load generator has its own core. Each server is pinned to one of the others, so three
+  servers share a core if the machine has two. Nodes that share a core run with `--spin 0s`.
+- The load generator opens 50 connections over loopback, without TLS. It sends the native protocol of Annulus to each
+  key's first replica, as the drivers do.
+- A cluster's namespaces have three replicas and `--availability cp`. Requests use the consistency level `quorum`.
 - Keys have 16 bytes, and values 100 bytes.
-- The systems are measured alternately, and each figure is the median of its rounds.
+- The systems are measured alternately, and keep running while they wait. Each figure is the median of its rounds.
+
+`WRAPPER` is a script that runs `annulus` with `{clusters.IN_MEMORY_VARIABLES}`.
+With the defaults, Annulus would flush the keys to disk while it waits for its turn.
 
 Single rounds often differ by a third. Treat differences below 20% as uncertain, and compare figures only within one
 table.
@@ -96,6 +103,7 @@ def parse_arguments(words: Sequence[str], programs: Path) -> argparse.Namespace:
     add("--only", nargs="+", choices=names, metavar="SECTION", help="measure these, and leave the manual unchanged")
     add("--skip", nargs="+", choices=names, default=[], metavar="SECTION", help="omit these from the page")
     add("--trial", action="store_true", help="test the setup with tiny inputs, and leave the manual unchanged")
+    add("--cassandra", action="store_true", help="add Cassandra to `failover`, which takes up to 20 minutes more")
     add("--warmup-max", metavar="DURATION", help="time limit of each warm-up of Cassandra (default: 15m)")
     arguments = parser.parse_args(words)
     arguments.bin, arguments.dir = arguments.bin.absolute(), arguments.dir.absolute()
@@ -103,9 +111,17 @@ def parse_arguments(words: Sequence[str], programs: Path) -> argparse.Namespace:
     return arguments
 
 
+def select_sections(arguments: argparse.Namespace) -> list[Section]:
+    return [
+        replace(it, requires=(*it.requires, "annulus-cassandra")) if it is FAILOVER and arguments.cassandra else it
+        for it in SECTIONS
+        if it.name in (arguments.only or [it.name]) and it.name not in arguments.skip
+    ]
+
+
 def check_requirements(sections: Sequence[Section], programs: Path) -> None:
-    required = {"./annulus", "./annulus-bench", "taskset", *(it for section in sections for it in section.requires)}
-    paths = (str(programs / it) if "/" in it else it for it in sorted(required))
+    required = {"taskset", *(it for section in sections for it in section.requires)}
+    paths = [str(programs / "annulus"), str(programs / "annulus-bench"), *sorted(required)]
     if missing := [it for it in paths if not shutil.which(it)]:
         raise BenchmarkError(f'cannot find {", ".join(missing)}; see "Regenerate the figures" in bench/README.md')
     if "etcd" in required and [int(it) for it in version_of("etcd").split(".")] < ETCD_VERSION_MIN:
@@ -132,6 +148,15 @@ def describe_rivals(sections: Sequence[Section]) -> str:
     return f"The other systems are {', '.join(used)}." if used else ""
 
 
+def describe_stolen_time(measured: Sequence[Measured]) -> str:
+    total = sum(it.stolen_seconds for it in measured) / sum(it.seconds for it in measured)
+    worst = max(it.stolen_seconds / it.seconds for it in measured)
+    if worst == 0:
+        return ""
+    return f"""The hypervisor withheld {number(100 * total)}% of the cores' time, and at most {number(100 * worst)}%
+        during one section."""
+
+
 def results_directory(arguments: argparse.Namespace, setup: str) -> Path:
     """Another build, machine or size gets another directory, so `--resume` cannot mix them."""
     digest = hashlib.sha256(f"{setup} {platform.node()} {arguments.trial}".encode())
@@ -140,56 +165,61 @@ def results_directory(arguments: argparse.Namespace, setup: str) -> Path:
     return Path(arguments.dir, f"results-{digest.hexdigest()[:12]}")
 
 
-def measure(section: Section, arguments: argparse.Namespace, results: Path) -> str:
+def measure(section: Section, arguments: argparse.Namespace, results: Path) -> Measured:
     began, stolen = time.monotonic(), stolen_seconds()
     with tempfile.TemporaryDirectory(prefix="data-", dir=arguments.dir) as data:
-        run = Runner(arguments.bin, Path(data), results, arguments.trial, arguments.warmup_max)
+        warmup_max = arguments.warmup_max if arguments.cassandra else None
+        run = Runner(arguments.bin, Path(data), results, arguments.trial, warmup_max)
         paragraphs = list(section.measure(run))
-    if (fraction := (stolen_seconds() - stolen) / (time.monotonic() - began)) > STOLEN_FRACTION_MAX:
-        run.caveats.append(f"The hypervisor withheld {fraction:.1%} of the cores' time.")
     for warning in dict.fromkeys(run.warnings):
         print(f"warning: {warning}", file=sys.stderr)
     caveats = wrap(" ".join(dict.fromkeys(run.caveats)))
-    return "\n\n".join([f"## {section.title}", shell_block(run.commands), *paragraphs, caveats]).strip()
+    text = "\n\n".join([f"## {section.title}", shell_block(run.commands), *paragraphs, caveats]).strip()
+    measured = Measured(text, time.monotonic() - began, stolen_seconds() - stolen)
+    print(f"{text}\n\n== {section.name} took {measured.seconds:.0f} s", file=sys.stderr)
+    return measured
 
 
-def measure_all(sections: Sequence[Section], arguments: argparse.Namespace, results: Path) -> list[str]:
-    """The text of each section. A failure does not stop the later sections."""
+def measure_all(sections: Sequence[Section], arguments: argparse.Namespace, results: Path) -> list[Measured]:
+    """A failure does not stop the later sections."""
     files, failed = [], []
     for section in sections:
         rivals = hashlib.sha256(describe_rivals([section]).encode()).hexdigest()[:8]
-        files.append(file := results / f"{section.name}-{rivals}.md")
+        files.append(file := results / f"{section.name}-{rivals}.json")
         if arguments.resume and file.exists():
             continue
         print(f"== {section.name} ({time.strftime('%H:%M:%S')}, load {os.getloadavg()[0]:.1f})", file=sys.stderr)
         # The measurement overwrites the image of any earlier result.
-        for earlier in results.glob(f"{section.name}-*.md"):
+        for earlier in results.glob(f"{section.name}-*.json"):
             earlier.unlink()
         try:
-            file.write_text(measure(section, arguments, results), encoding="utf-8")
+            file.write_text(json.dumps(asdict(measure(section, arguments, results))))
         except BenchmarkError as error:
             print(f"error: {section.name}: {error}", file=sys.stderr)
             failed.append(section.name)
     if failed:
         raise BenchmarkError(f"cannot measure {', '.join(failed)}; fix the errors above, and repeat with --resume")
-    return [file.read_text(encoding="utf-8") for file in files]
+    return [Measured(**json.loads(file.read_text())) for file in files]
 
 
 def main(words: Sequence[str], programs: Path) -> None:
     arguments = parse_arguments(words, programs)
-    sections = [it for it in SECTIONS if it.name in (arguments.only or [it.name]) and it.name not in arguments.skip]
+    if not (sections := select_sections(arguments)):
+        raise BenchmarkError("no section is left to measure; check --only and --skip")
     check_requirements(sections, arguments.bin)
     arguments.dir.mkdir(parents=True, exist_ok=True)
     setup, rivals = describe_setup(arguments), describe_rivals(sections)
     results = results_directory(arguments, setup)
     results.mkdir(exist_ok=True)
-    parts = [INTRODUCTION, *measure_all(sections, arguments, results)]
+    measured = measure_all(sections, arguments, results)
+    parts = [INTRODUCTION, *(it.text for it in measured)]
     if results_directory(arguments, setup) != results:
         shutil.rmtree(results)
         raise BenchmarkError(f"the programs in {arguments.bin} changed during the run; repeat it")
     if arguments.trial:
         parts.insert(1, "**This is a trial with tiny inputs. Its figures mean nothing.**")
-    text = "\n\n".join([*parts, "## Machine and method", wrap(f"{setup} {rivals}"), METHOD]) + "\n"
+    machine = wrap(f"{setup} {rivals} {describe_stolen_time(measured)}")
+    text = "\n\n".join([*parts, "## Machine and method", machine, METHOD]) + "\n"
     page = results / "figures.md"
     page.write_text(text, encoding="utf-8")
     if not arguments.trial and not arguments.only:

@@ -3,46 +3,36 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import statistics
-import subprocess
-import sys
-from collections.abc import Sequence
+import threading
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from launcher import ENVIRONMENT, BenchmarkError, output_of, report_of, running
+from launcher import BenchmarkError, output_of, report_of
 
 ROOT = Path(__file__).resolve().parents[3]
-ROCKSDB = os.path.abspath(os.environ.get("ANNULUS_RIVALS", ROOT / "bench/rivals/target/release/annulus-rivals"))
 # The servers' names on the page, by program.
-NAMES = {
-    "annulus-cassandra": "Cassandra",
-    "etcd": "etcd",
-    "kvrocks": "Kvrocks",
-    "memcached": "memcached",
-    "redis-server": "Redis",
-    ROCKSDB: "RocksDB",
-    "valkey-server": "Valkey",
-}
+NAMES = {"annulus-cassandra": "Cassandra", "etcd": "etcd", "kvrocks": "Kvrocks", "valkey-server": "Valkey"}
+# Workloads of `annulus-bench compare`, and their titles.
+READS = {"get-1": "GET, depth 1", "get-16": "GET, depth 16"}
+WRITES = {"put-1": "PUT, depth 1", "put-16": "PUT, depth 16"}
+FLUSHED = "Annulus flushed keys that should have stayed in memory; use fewer keys, or a larger memtable and segment"
+TABLE_POLL_SECONDS = 1
 
 
 def version_of(program: str) -> str:
-    output = output_of(program, "--version")
-    if program == "redis-server" and "Valkey" in output:
-        raise BenchmarkError("`redis-server` is a link to Valkey; put Redis before it in PATH")
-    if not (version := re.search(r"\d+\.\d+\.\d+", output)):
+    if not (version := re.search(r"\d+\.\d+\.\d+", output_of(program, "--version"))):
         raise BenchmarkError(f"`{program} --version` printed no version")
     return version[0]
 
 
 class Comparison:
-    """The report of `annulus-bench compare`."""
+    """The results of `annulus-bench compare`, by workload and server."""
 
-    def __init__(self, report: Any) -> None:
-        self.details = {(it["id"], entry["server"]): entry for it in report for entry in it["details"]}
+    def __init__(self, details: dict[tuple[str, str], Any]) -> None:
+        self.details = details
 
     def median(self, workload: str, server: str, *path: str) -> float:
         if (workload, server) not in self.details:
@@ -54,9 +44,6 @@ class Comparison:
 
     def cpu_us(self, workload: str, server: str) -> float:
         return self.median(workload, server, "server", "cpu_us_per_op")
-
-    def p99_ms(self, workload: str, server: str) -> float:
-        return self.median(workload, server, "latency_us", "p99") / 1000
 
     def rate(self, workload: str, server: str) -> float:
         return self.median(workload, server, "throughput_ops")
@@ -70,7 +57,8 @@ class Runner:
     data: Path
     results: Path
     is_trial: bool
-    warmup_max: str
+    # `None` omits Cassandra.
+    cassandra_warmup_max: str | None
     commands: list[str] = field(default_factory=list)
     # For the person who runs the command.
     warnings: list[str] = field(default_factory=list)
@@ -80,36 +68,48 @@ class Runner:
     def size(self, full: int) -> int:
         return max(1, full // 200) if self.is_trial else full
 
+    def duration(self) -> str:
+        return "300ms" if self.is_trial else "2s"
+
+    def timing(self) -> str:
+        return f"--duration {self.duration()} --rounds {self.size(5)}"
+
     def bench(self, line: str, *local: object) -> Any:
-        self.commands.append(f"annulus-bench {line}")
+        self.commands.append(f"annulus-bench {line}" + (" --annulus WRAPPER" if "--annulus" in local else ""))
         report = report_of(self.programs / "annulus-bench", *line.split(), *local)
         with (self.results / "reports.jsonl").open("a") as file:
             print(json.dumps({"command": line, "report": report}), file=file)
         return report
 
     def compare(self, line: str, *local: object) -> Comparison:
-        timing = "--duration 300ms --rounds 1" if self.is_trial else "--duration 3s --rounds 5"
-        comparison = Comparison(self.bench(f"compare {line} {timing}", "--dir", self.data, *local))
-        for (workload, server), entry in comparison.details.items():
+        report = self.bench(f"compare {line}", "--dir", self.data, *local)
+        details = {(it["id"], entry["server"]): entry for it in report for entry in it["details"]}
+        for (workload, server), entry in details.items():
             self.warnings += [f"{server}: {it}" for it in entry["warnings"]]
-            self.caveats += [f"{it}." for it in entry["warnings"] if it.startswith("Cassandra")]
             if errors := sum(it["errors"] for it in entry["rounds"]):
                 self.caveats.append(f"In `{workload}`, {errors:,} requests to {server} failed.")
+        return Comparison(details)
+
+    def compare_in_memory(self, line: str, *local: object) -> Comparison:
+        """Measures `READS` and `WRITES`. The writes get new servers, because they may fill a memtable."""
+        reads = self.compare_without_flush(f"{line} --workloads {','.join(READS)} {self.timing()}", *local)
+        writes = self.compare(f"{line} --workloads {','.join(WRITES)} {self.timing()}", *local)
+        return Comparison(reads.details | writes.details)
+
+    def compare_without_flush(self, line: str, *local: object) -> Comparison:
+        """Fails if Annulus writes a table. `compare` removes its files, so a thread looks for one meanwhile."""
+        has_ended, has_flushed = threading.Event(), threading.Event()
+
+        def watch() -> None:
+            while not has_ended.wait(TABLE_POLL_SECONDS):
+                if any(self.data.glob("annulus-compare-*/annulus/**/table/*")):
+                    has_flushed.set()
+
+        threading.Thread(target=watch).start()
+        try:
+            comparison = self.compare(line, *local)
+        finally:
+            has_ended.set()
+        if has_flushed.is_set():
+            raise BenchmarkError(FLUSHED)
         return comparison
-
-    def script(self, line: str, *local: object, codes: Sequence[int] = (0,)) -> str:
-        """The output of a script in bench/scripts/, which exits with one of the codes."""
-        self.commands.append(f"bench/scripts/{line}")
-        name, *words = line.split()
-        command = [sys.executable, ROOT / "bench/scripts" / name, *words, *local]
-        environment = {**ENVIRONMENT, "ANNULUS_RIVALS": ROCKSDB}
-        with running(command, environment, stdout=subprocess.PIPE, cwd=self.data) as process:
-            output = process.communicate()[0].decode()
-        print(output, end="", file=sys.stderr)
-        if process.returncode not in codes:
-            raise BenchmarkError(f"`bench/scripts/{line}` exited with code {process.returncode}")
-        return output
-
-    def figures(self, section: str, keys: int) -> str:
-        line = f"figures.py --runs {self.size(3)} --seconds {self.size(2)} --keys {keys} {section}"
-        return self.script(line, "--bin", self.programs, "--dir", self.data)

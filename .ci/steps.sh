@@ -139,6 +139,22 @@ ignored_process_tests() {
     cargo test "${runner[@]}" --workspace --test processes -- --ignored "${skips[@]}" "$@"
 }
 
+# The test upgrades from the last program in ANNULUS_RELEASED, which must be the last release in releases.txt.
+upgrade_from_last_release() {
+    local commit version output
+    has_released_programs
+    use_releases
+    commit="$(awk '/^[0-9a-f]/ { last = $1 } END { print last }' tests/clients/releases.txt)"
+    version="$("${ANNULUS_RELEASED##*:}" --version)"
+    [[ "$version" = *"commit $commit"* ]] ||
+        { echo "FAILED: the newest released program is $version; add that of $commit to RELEASES_DIR" && exit 1; }
+    ulimit -S -n hard
+    output="$(cargo test --workspace --test processes -- --ignored released_clusters_upgrade 2>&1)" ||
+        { echo "$output" && exit 1; }
+    # Cargo also succeeds if no test has that name.
+    grep -F "ok. 1 passed" <<<"$output" || { echo "$output" && exit 1; }
+}
+
 has_root_and_its_tools() { has_root && has_loop_devices && need curl ip:iproute2 mkfs.ext4:e2fsprogs openssl; }
 
 # The two excluded tests examine io_uring itself.

@@ -1,4 +1,4 @@
-"""Selects the steps of `.ci/run changed`.
+"""Selects the steps that changed paths can affect, for `.ci/run changed` and for a resumed release run.
 
 Invariant: a path that no rule mentions selects all steps.
 """
@@ -37,22 +37,23 @@ def changed_paths(base: str) -> list[str]:
     return sorted(set(names.split("\0")) - {""})
 
 
-def select(paths: Sequence[str]) -> list[Step]:
-    # The manual can link to any file.
-    selected = {TIDY}
-    modules: set[str] = set()
-    for path in paths:
-        steps, named = [step for step in STEPS if matches(path, step.paths)], process_modules(path)
-        if path in SHARED or not (steps or named or matches(path, UNCHECKED)):
-            return list(STEPS)
-        selected.update(steps)
-        modules.update(named)
-    filtered = " ".join([EXTENDED_PROCESSES.command, *(f"{module}::" for module in sorted(modules))])
-    return [
-        step if step in selected else dataclasses.replace(step, command=filtered)
-        for step in STEPS
-        if step in selected or (step is EXTENDED_PROCESSES and modules)
-    ]
+def select(paths: Sequence[str], steps: Sequence[Step] = STEPS) -> list[Step]:
+    if any(path in SHARED or not has_rule(path) for path in paths):
+        return list(steps)
+    modules = sorted({module for path in paths for module in process_modules(path)})
+    selected = []
+    for step in steps:
+        # The manual can link to any file.
+        if step is TIDY or any(matches(path, step.paths) for path in paths):
+            selected.append(step)
+        elif step is EXTENDED_PROCESSES and modules:
+            command = " ".join([step.command, *(f"{module}::" for module in modules)])
+            selected.append(dataclasses.replace(step, command=command))
+    return selected
+
+
+def has_rule(path: str) -> bool:
+    return any(matches(path, step.paths) for step in STEPS) or matches(path, UNCHECKED) or bool(process_modules(path))
 
 
 def process_modules(path: str) -> list[str]:

@@ -16,8 +16,9 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from . import changes, runner, sources
-from .release import SOAK_S, Progress, long_steps, soak_step
+from . import changes, runner
+from .progress import Progress
+from .release import SOAK_S, long_steps, soak_step
 from .runner import Lane, Outcome, Result, RunError, Step
 from .skips import Policy
 from .steps import BUILD, QUICK, RELEASE_ONLY, STEPS
@@ -74,6 +75,7 @@ def parse() -> argparse.Namespace:
     only.add_argument("names", nargs="+", metavar="STEP", choices=[step.name for step in (*STEPS, *RELEASE_ONLY)])
     release = tiers.add_parser("release", help="all checks, a VM, a soak test, new seeds and fuzzing; resumes")
     release.add_argument("--soak", type=int, default=SOAK_S, metavar="SECONDS", help=f"[default: {SOAK_S}]")
+    release.add_argument("--skip-full-run", action="store_true", help="omit the steps of `.ci/run` without a tier")
     for command in parser, *tiers.choices.values():
         command.add_argument("--list", action="store_true", default=argparse.SUPPRESS, help="only print the steps")
     return parser.parse_args(namespace=argparse.Namespace(list=False))
@@ -85,8 +87,10 @@ def steps_of(arguments: argparse.Namespace) -> list[Step]:
         steps = [step for step in (*STEPS, *RELEASE_ONLY) if step.name in arguments.names]
     elif arguments.tier == "release":
         # That step only warns. The batches of seeds replace it.
-        steps = [step for step in (*STEPS, *RELEASE_ONLY) if step.name != "new-seeds"]
-        steps.append(soak_step(arguments.soak))
+        steps = [step for step in STEPS if step.name != "new-seeds" and not arguments.skip_full_run]
+        steps += [*RELEASE_ONLY, soak_step(arguments.soak)]
+        if arguments.skip_full_run:
+            print("The steps of the full run are omitted. `.ci/run` must pass with these sources too.")
     elif arguments.tier == "changed":
         base = arguments.base or changes.default_base()
         paths = changes.changed_paths(base)
@@ -114,7 +118,8 @@ class Run:
         except BlockingIOError:
             raise RunError(f"another run or one of its steps has locked {self.lock.name}; wait, or stop it") from None
         self.began = time.monotonic()
-        self.watch = sources.Watch()
+        self.progress = Progress(LOGS / "release.json")
+        self.is_release = False
         self.planned = 0
         self.resumed = 0
         self.results: list[Result] = []
@@ -133,7 +138,7 @@ class Run:
             print(f"Skipped in whole or in part, which fails this run: {', '.join(refused)}")
         if missing := self.planned - self.resumed - len(self.results):
             print(f"Steps that did not run to their end: {missing}")
-        if edited := self.watch.edited():
+        if edited := self.progress.watch.edited():
             print(f"*** WARNING the results may not cover files that changed during the run, such as {edited[0]}")
         cpu_s = sum(result.cpu_s for result in self.results)
         wall_s = time.monotonic() - self.began
@@ -148,31 +153,41 @@ class Run:
             return self.policy.accepts(result.output)
         return result.outcome is Outcome.PASSED
 
-    def steps(self, steps: Sequence[Step], progress: Progress | None = None) -> bool:
-        """Runs the steps that have not passed yet, and returns whether all steps so far are accepted."""
+    def steps(self, steps: Sequence[Step]) -> bool:
+        """Runs the steps, or in a release what is left of them. Returns whether all steps so far are accepted."""
+        planned = {step.name: step for step in steps}
 
         def report(result: Result) -> None:
             self.results.append(result)
             print(f"\n{result.output}\n== {result}", flush=True)
-            if progress and result.outcome is Outcome.PASSED:
-                progress.add(result.step)
+            self.record(planned[result.step.name], result.outcome)
 
         # Other sources may have been built since an interruption.
-        left = [step for step in steps if step is BUILD or not (progress and step.name in progress.passed)]
-        if len(left) < len(steps):
-            print(f"== resuming: {len(steps) - len(left)} of {len(steps)} steps have passed before")
+        remains = (self.progress.left_of(step) if self.is_release and step is not BUILD else step for step in steps)
+        left = [step for step in remains if step]
+        if kept := len(steps) - len(left):
+            print(f"== resuming: {kept} of {len(steps)} steps have passed, and no later change selects them")
         self.planned += len(steps)
-        self.resumed += len(steps) - len(left)
+        self.resumed += kept
         runner.run(left, LOGS, self.lock.fileno(), report)
         return self.resumed + sum(map(self.accepts, self.results)) == self.planned
 
+    def record(self, step: Step, outcome: Outcome) -> None:
+        if outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
+            self.progress.revoke(step)
+        # In other tiers, a filter or ONLY_RELEASES can narrow a step that is not one of the full run.
+        elif outcome is Outcome.PASSED and (self.is_release or step in STEPS):
+            if not self.progress.add(step) and self.is_release:
+                raise RunError("the sources changed during the run; run it again to resume")
+
     def release(self, steps: Sequence[Step]) -> bool:
-        progress = Progress(LOGS / "release.json")
-        if not self.steps([step for step in steps if step.lane is Lane.FIRST], progress):
+        self.is_release = True
+        self.progress.begin_release()
+        if not self.steps([step for step in steps if step.lane is Lane.FIRST]):
             return False
         listed = subprocess.run([f"{TARGET}/debug/swarm", "--list"], check=True, capture_output=True)
         later = [step for step in steps if step.lane is not Lane.FIRST]
-        if not self.steps(later + long_steps(listed.stdout.decode(), progress.first_seed), progress):
+        if not self.steps(later + long_steps(listed.stdout.decode(), self.progress.first_seed)):
             return False
-        progress.finish()
+        self.progress.finish()
         return True

@@ -49,7 +49,7 @@ class Step:
     lane: Lane
     # For Bash, with the functions and variables of .ci/steps.sh.
     command: str
-    # Patterns of the paths that select the step in `.ci/run changed`. A `*` also matches `/`.
+    # Patterns of the paths that select the step after a change. A `*` also matches `/`.
     paths: tuple[str, ...] = ()
     # Whether the step uses the output of the step `build`.
     needs_build: bool = True

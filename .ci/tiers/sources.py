@@ -22,12 +22,10 @@ class Watch:
         return sorted({str(path) for path, _ in self.initial ^ modification_times()})
 
 
-def digest() -> str:
-    """Covers the compiler's version and the content of the files, whether committed or not."""
-    result = hashlib.sha256(subprocess.run(["rustc", "-vV"], check=True, capture_output=True).stdout)
-    for path in files():
-        result.update(bytes(path) + hashlib.sha256(path.read_bytes()).digest())
-    return result.hexdigest()
+def digests() -> dict[str, str]:
+    """The content of each file, whether committed or not. The compiler counts as a file that no rule mentions."""
+    compiler = subprocess.run(["rustc", "-vV"], check=True, capture_output=True, text=True).stdout
+    return {"rustc -vV": compiler} | {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in files()}
 
 
 def modification_times() -> set[tuple[Path, int]]:

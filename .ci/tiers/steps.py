@@ -1,4 +1,4 @@
-"""The steps of a full run, and the paths that select each one in `.ci/run changed`."""
+"""The steps of a full run and of a release, and the paths that select each one after a change."""
 
 from .runner import Lane, Step
 
@@ -16,7 +16,7 @@ def client_suite(name: str, *paths: str, probe: str = "") -> Step:
 
 RUST = ("*.rs", "*/Cargo.toml")
 SIMULATED = (
-    *crates("engine", "net/wire", "net/redis", "cluster"),
+    *crates("engine", "net/wire", "net/redis", "net/client", "cluster"),
     "net/src/*",
     "net/Cargo.toml",
     "tests/src/*",
@@ -26,6 +26,11 @@ STORAGE = crates("engine", "cluster", "src/server")
 PROTOCOL = (*crates("net/wire", "net/conformance"), "net/vectors.json")
 RUST_DRIVER = (*PROTOCOL, *crates("net/client", "engine/model"))
 WHEEL = (*RUST_DRIVER, "net/python/*", "tuning/package/*")
+DRIVERS = (*WHEEL, "net/go/*", "net/java/*")
+REDIS = ("net/redis/*", "cluster/node/*redis*")
+FUZZED = (*crates("engine", "net"), "cluster/src/*", "cluster/Cargo.toml", "tests/fuzz/*")
+LEDGER = (*SIMULATED, "bench/ledger.txt", "*/build.rs")
+UPGRADE = (*STORAGE, *crates("src", "net/wire"), "net/src/*", "tests/processes/released.rs", "tests/processes/support*")
 DRIVER_INPUTS = ("docs/using/data-modelling.md", "LICENSE-*")
 # Rust tests read these files.
 TEST_INPUTS = (
@@ -108,9 +113,9 @@ STEPS = (
     client_suite("go", *PROTOCOL, "net/go/*", "docs/using/go.md", *DRIVER_INPUTS),
     client_suite("java", *PROTOCOL, "net/java/*", "docs/using/java.md", *DRIVER_INPUTS),
     client_suite("rust", *RUST_DRIVER, "docs/using/rust.md"),
-    client_suite("faults", *WHEEL, "net/go/*", "net/java/*", "tests/src/bin/driver_faults/*", "tests/porcupine/*"),
-    client_suite("redis", "net/redis/*", "cluster/node/*redis*"),
-    client_suite("restart", "net/redis/*", "cluster/node/*redis*"),
+    client_suite("faults", *DRIVERS, "tests/src/bin/driver_faults/*", "tests/porcupine/*"),
+    client_suite("redis", *REDIS),
+    client_suite("restart", *REDIS),
     client_suite("bucket", *crates("cluster/backup")),
     client_suite("pages", *WHEEL, "docs/using/*.md", "docs/get-started.md"),
     Step(
@@ -147,7 +152,7 @@ STEPS = (
         "cargo test --workspace --test simulation -- --ignored",
         (*SIMULATED, "tests/simulation/*"),
     ),
-    Step("ledger", Lane.IDLE, 'need valgrind; "$built/ledger" --check', (*SIMULATED, "bench/ledger.txt", "*/build.rs")),
+    Step("ledger", Lane.IDLE, 'need valgrind; "$built/ledger" --check', LEDGER),
     Step("python-lints", Lane.IDLE, ".ci/python", ("*.py", "*.pyi"), needs_build=False),
     Step("licences", Lane.IDLE, "check_licences", ("*/Cargo.toml", ".cargo/deny.toml"), needs_build=False),
     Step(
@@ -191,19 +196,29 @@ STEPS = (
     Step("new-seeds", Lane.IDLE, "sample_new_seeds", ("tests/swarm.sh", "tests/src/bin/swarm.rs")),
 )
 
-# Too slow for the full run. The VM is emulated.
+# The full run also contains the test of `upgrade`, but accepts any releases. The other steps are too slow for it. The
+# VM is emulated.
 RELEASE_ONLY = (
-    client_suite("frameworks"),
-    *(client_suite(f"api-{driver}") for driver in ("go", "java")),
-    *(client_suite(f"released-{driver}") for driver in ("rust", "python", "go", "java")),
-    Step("intermediate-releases", Lane.MAIN, "ignored_process_tests intermediate_releases"),
+    Step("upgrade", Lane.MAIN, "upgrade_from_last_release", (*UPGRADE, "tests/clients/releases.txt")),
+    client_suite("frameworks", *REDIS),
+    *(client_suite(f"api-{driver}", f"net/{driver}/*") for driver in ("go", "java")),
+    client_suite("released-rust", *RUST_DRIVER, "net/src/*"),
+    client_suite("released-python", *WHEEL),
+    *(client_suite(f"released-{driver}", *PROTOCOL, f"net/{driver}/*") for driver in ("go", "java")),
+    Step("intermediate-releases", Lane.MAIN, "ignored_process_tests intermediate_releases", UPGRADE),
     Step(
         "release-ledger",
         Lane.IDLE,
         'need valgrind; cargo build --release --workspace --bin ledger; "$target/release/ledger" --check',
+        LEDGER,
     ),
-    Step("vm", Lane.MAIN, 'has_root; tests/vm/run.sh "$built"'),
-    Step("ycsb", Lane.MAIN, 'bench/ycsb/check.sh "$built/annulus"'),
+    Step(
+        "vm",
+        Lane.MAIN,
+        'has_root; tests/vm/run.sh "$built"',
+        (*crates("src"), "engine/src/driver*", "net/src/driver*", "tests/vm/*", "tests/debian.sh", "tuning/package/*"),
+    ),
+    Step("ycsb", Lane.MAIN, 'bench/ycsb/check.sh "$built/annulus"', (*PROTOCOL, "net/java/*", "bench/ycsb/*")),
 )
 
 QUICK = (

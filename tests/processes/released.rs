@@ -279,7 +279,8 @@ fn upgrade_from_each(releases: &[PathBuf]) {
     });
 }
 
-/// Upgrades a cluster of this release under writes, downgrades one node, upgrades it again, and finalizes.
+/// Upgrades a cluster of this release under writes, downgrades one node, upgrades it again, and finalizes. A cluster
+/// of the newest release first makes a whole upgrade and a whole rollback.
 fn upgrade_from(old: &Path) {
     let (dir, base) = (scratch(), free_ports(3, 2));
     let address = |node: u16, more| format!("127.0.0.1:{}", base + 2 * node + more);
@@ -323,8 +324,13 @@ fn upgrade_from(old: &Path) {
             .map(|(store, written)| scope.spawn(move || raise(store, is_over, written)))
             .collect();
         let done = catch_unwind(AssertUnwindSafe(|| {
+            let mut programs = Vec::new();
+            if old == newest_release().as_path() {
+                programs.extend([None, None, None, Some(old), Some(old), Some(old)]);
+            }
             // Upgrades all three nodes to this version, and downgrades one of them.
-            for program in [None, None, None, Some(old)] {
+            programs.extend([None, None, None, Some(old)]);
+            for program in programs {
                 let before = written.each_ref().map(|written| written.load(Ordering::Relaxed));
                 let (setup, _) = nodes.remove(0).terminate();
                 nodes.push(setup.running(program).start());

@@ -7,6 +7,7 @@ use annulus_net::wire::fields::{
     Condition, Level, OnceId, OperationFlags, TimestampBounds, Ttl, Version,
 };
 use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
+use annulus_net::wire::request::{Admin, Outgoing};
 use annulus_net::wire::response::ReadReply;
 use annulus_net::wire::status::Status;
 use annulus_tests::cluster::{
@@ -233,6 +234,25 @@ fn late_delete_of_an_absent_key_spares_the_next_value() {
         let next = applied(&script.put(0, WriteOptions::default()));
         assert_eq!(applied(&script.delete(0, late)), deleted);
         assert_eq!(script.get(0), Some((next, 0)));
+    }
+}
+
+#[test]
+fn write_resent_after_a_truncation_is_not_applied_again() {
+    for mut script in Script::all(REGISTERS) {
+        let first = script.new_call(Condition::Always);
+        applied(&script.put(0, first));
+        let truncate = Admin { command: "ns.truncate", json: r#"{"name":"registers"}"# };
+        assert_eq!(script.cluster.send_request(0, &Outgoing::Admin(truncate)).status, Status::OK);
+        script.cluster.drive(SECOND);
+        for node in script.nodes() {
+            for attempt in [first, hedge(first)] {
+                assert_eq!(script.put(node, attempt).status, Status::OLD_ID, "node {node}");
+            }
+        }
+        assert_eq!(script.get(0), None);
+        let next = script.new_call(Condition::IfAbsent);
+        applied(&script.put(0, next));
     }
 }
 

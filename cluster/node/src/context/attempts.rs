@@ -77,7 +77,6 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 && once.number < at.wall.0
                 && self.now.nanos_since(at.now) < COPIES_US * 1000
                 && self.may_hedge()
-                && !self.network.topology.is_alone()
         })
     }
 

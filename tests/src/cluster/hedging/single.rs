@@ -18,6 +18,14 @@ impl SimCluster {
     /// # Panics
     /// When the node lacks the feature `HEDGE`, or does not reply.
     pub fn send_attempt(&mut self, node: u32, operation: Operation<'_>) -> AttemptReply {
+        self.send_request(node, &Outgoing::Operation(operation))
+    }
+
+    /// As [`SimCluster::send_attempt`], for any request.
+    ///
+    /// # Panics
+    /// In the same cases.
+    pub fn send_request(&mut self, node: u32, request: &Outgoing<'_>) -> AttemptReply {
         let (scripted, deadline) = (self.scripted(), self.now().after_nanos(1_000 * MS));
         let exchange = async {
             let (socket, mut out) = (scripted.connect(node, Protocol::Native), Vec::new());
@@ -40,8 +48,7 @@ impl SimCluster {
                 }
                 if let Some(features) = features {
                     assert!(features & FEATURE_HEDGE != 0, "node {node} does not offer HEDGE");
-                    let request = Outgoing::Operation(operation);
-                    wire.send(scripted.now(), deadline, 0, &request, &mut out)
+                    wire.send(scripted.now(), deadline, 0, request, &mut out)
                         .expect("the window has room");
                     wire.fill_output(&mut out, usize::MAX);
                 }

@@ -13,7 +13,7 @@ const LINES_MAX: &[(&str, usize)] = &[
     ("cluster/node/", 72_200),
     ("engine/", 42_800),
     ("engine/model/", 4_400),
-    ("net/", 6_300),
+    ("net/", 6_500),
     ("net/client/", 18_300),
     ("net/conformance/", 5_100),
     ("net/python/", 3_700),

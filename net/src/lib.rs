@@ -41,4 +41,7 @@ pub mod internal {
         assert_payload_bounded, dump, is_snapshot, restore,
     };
     pub use annulus_redis::number::parse_integer;
+
+    #[cfg(feature = "uring")]
+    pub use crate::driver::connections::signing::Signer;
 }

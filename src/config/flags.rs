@@ -378,7 +378,7 @@ options! {
     /// own certificate authority. You can replace this file and `tls-key` at any time; new
     /// connections use the new certificate [default: none]
     tls_cert: PathBuf, "ANNULUS_TLS_CERT", "FILE";
-    /// PEM file with the private key of `tls-cert`: ECDSA, Ed25519 or 2,048-bit RSA [default: none]
+    /// PEM file with the private key of `tls-cert`: ECDSA, Ed25519, or RSA with 2,048 to 8,192 bits [default: none]
     tls_key: PathBuf, "ANNULUS_TLS_KEY", "FILE";
     /// Additional host names or IP addresses for this node's built-in certificate, such as the name
     /// of a load balancer. The names in `admin-hosts` are included too [default: none]

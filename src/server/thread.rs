@@ -189,6 +189,9 @@ pub(crate) async fn run(
             .set_spare_descriptors(usize::try_from(tables / 2).unwrap_or(usize::MAX));
     }
     use_tls(&node, sockets.connections());
+    if let Some(signer) = node.security().signer_of(index) {
+        signer.serve(sockets.connections());
+    }
     // Kept open even by a node apart from its cluster, so that no other process gets the port.
     let mut peer_listener = peer_listener;
     if let Some(listener) = peer_listener.take_if(|_| node_identity.has_peers()) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use annulus_net::client::{Access, BlockingClient, Client, ClientOptions, Tls, block_on};
 use futures_util::future::join_all;
-use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, RsaKeySize};
 
 use crate::support::child;
 use crate::support::nodes::free_ports;
@@ -34,9 +34,12 @@ impl Authority {
 
     /// A certificate for this host, and its key, in PEM form.
     fn issue(&self, host: &str) -> (String, String) {
-        let key = KeyPair::generate().unwrap();
+        self.issue_for(host, &KeyPair::generate().unwrap())
+    }
+
+    fn issue_for(&self, host: &str, key: &KeyPair) -> (String, String) {
         let parameters = CertificateParams::new(vec![host.to_owned()]).unwrap();
-        (parameters.signed_by(&key, &self.issuer).unwrap().pem(), key.serialize_pem())
+        (parameters.signed_by(key, &self.issuer).unwrap().pem(), key.serialize_pem())
     }
 
     fn file(&self) -> &str {
@@ -224,6 +227,34 @@ fn new_certificate_is_loaded_once_its_key_is_present() {
     fs::write(&pair.key, key).unwrap();
     eventually("the new pair is used", Duration::from_secs(30), || works(&new));
     assert!(!works(&old));
+}
+
+#[test]
+fn large_rsa_keys_sign_on_another_thread() {
+    let dir = scratch();
+    let (old, new) = (Authority::new(dir.path(), "old"), Authority::new(dir.path(), "new"));
+    let issue = |authority: &Authority, size| {
+        let key = KeyPair::generate_rsa_for(&rcgen::PKCS_RSA_SHA256, size).unwrap();
+        authority.issue_for("127.0.0.1", &key)
+    };
+    let pair = Pair::new(dir.path(), issue(&old, RsaKeySize::_3072));
+    let server = pair.serving(Setup::new(dir.path().join("data")).with("shards", "2")).start();
+    let signer_sleeps = || -> u64 {
+        let threads = fs::read_dir(format!("/proc/{}/task", server.pid())).unwrap();
+        let statuses = threads.flat_map(|it| fs::read_to_string(it.unwrap().path().join("status")));
+        let sleeps = |status: String| {
+            let count = status.lines().find_map(|it| it.strip_prefix("voluntary_ctxt_switches:"));
+            count.unwrap().trim().parse::<u64>().unwrap()
+        };
+        statuses.filter(|it| it.starts_with("Name:\tannulus-sign\n")).map(sleeps).sum()
+    };
+    assert_eq!(server.cli(&["put", "k", "v", "--tls-ca", old.file()]).expect_code(0).stdout, b"");
+    Pair::new(dir.path(), issue(&new, RsaKeySize::_4096));
+    let before = signer_sleeps();
+    eventually("the new pair is used", Duration::from_secs(30), || {
+        server.cli(&["get", "k", "--tls-ca", new.file()]).code == 0
+    });
+    assert!(signer_sleeps() > before);
 }
 
 /// The keys of decrypted requests are prefetched. Large values make some TLS records begin within a request.

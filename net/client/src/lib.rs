@@ -160,7 +160,7 @@ pub use client::{ClientMetrics, PageStream, parse_url};
 #[doc(hidden)]
 pub use compat::UnreachableCause;
 
-/// For the simulation of Annulus. It can change in any release.
+/// For the server and the simulation of Annulus. It can change in any release.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::expiry::{Consumer, ExpiryTracker, Finding};
@@ -169,6 +169,12 @@ pub mod internal {
         Retry, RetryWindow, Route, Step, Subject, replica_set,
     };
     pub use crate::lease::{Action, Clocks, Lease, LeaseOptions, Outcome};
+
+    /// Whether the key exchange is complete. A server signs in the step that completes it, and never later.
+    #[must_use]
+    pub fn has_exchanged_keys(session: &crate::tls::TlsSession) -> bool {
+        session.has_exchanged_keys()
+    }
 }
 
 /// Compiles the examples of the Rust guide.

@@ -152,6 +152,13 @@ impl TlsSession {
         }
     }
 
+    pub(crate) fn has_exchanged_keys(&self) -> bool {
+        match &self.end {
+            End::Server(connection) => connection.negotiated_key_exchange_group().is_some(),
+            End::Client(connection) => connection.negotiated_key_exchange_group().is_some(),
+        }
+    }
+
     /// Fingerprint of the certificate that the other end has shown, after the handshake.
     #[must_use]
     pub fn peer_key(&self) -> Option<[u8; 32]> {

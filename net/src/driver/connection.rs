@@ -270,6 +270,15 @@ pub(super) enum Layer {
     Unknown(Vec<u8>),
     Plain,
     Tls(Box<TlsSession>),
+    Signing(Box<Signing>),
+}
+
+/// A handshake whose next step is left to the signer.
+pub(super) struct Signing {
+    /// `None` while the signer has it.
+    pub(super) session: Option<Box<TlsSession>>,
+    /// Bytes that have arrived for the following step.
+    pub(super) later: Vec<u8>,
 }
 
 pub(super) struct Connection {
@@ -298,6 +307,8 @@ pub(super) struct Connection {
     pub(super) ready: bool,
     /// Waits in `handshakes` for the next step.
     pub(super) in_handshakes: bool,
+    /// Its handshake may use a slow key, so the signer takes the steps up to the signature.
+    pub(super) needs_signer: bool,
     pub(super) layer: Layer,
     /// The peer has closed, but held bytes are delivered first.
     pub(super) ended: Option<ClosedBy>,
@@ -343,6 +354,7 @@ impl Connection {
             deferrals: 0,
             ready: false,
             in_handshakes: false,
+            needs_signer: false,
             layer: Layer::Plain,
             ended: None,
             address: None,
@@ -363,7 +375,7 @@ impl Connection {
     pub(super) fn unsent(&self) -> usize {
         let encrypted = match &self.layer {
             Layer::Tls(session) => session.unsent(),
-            Layer::Unknown(_) | Layer::Plain => 0,
+            Layer::Unknown(_) | Layer::Plain | Layer::Signing(_) => 0,
         };
         self.out.len() + self.in_flight.len() - self.sent + encrypted
     }
@@ -385,6 +397,7 @@ impl Connection {
         let waiting = match &self.layer {
             Layer::Unknown(first) => first.len(),
             Layer::Tls(session) => session.unread(),
+            Layer::Signing(signing) => return signing.later.len() > HANDSHAKE_BYTES_MAX,
             Layer::Plain => 0,
         };
         self.in_handshakes && waiting > HANDSHAKE_BYTES_MAX

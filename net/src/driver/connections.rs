@@ -5,14 +5,15 @@
 //! generation, so an old id matches no connection. An idle connection holds no buffer. On the write
 //! path: replies are gathered in `out` and sent with one send in flight per connection; what is
 //! gathered meanwhile forms the next. `dialing.rs` opens connections, `leaving.rs` closes them,
-//! `receiving.rs` rations what they receive, `security.rs` has their TLS, `surplus.rs` handles clients
-//! above the limit.
+//! `receiving.rs` rations what they receive, `security.rs` has their TLS, `signing.rs` moves slow
+//! signatures off the shard, `surplus.rs` handles clients above the limit.
 
 mod coalescing;
 mod dialing;
 mod leaving;
 mod receiving;
 mod security;
+pub(crate) mod signing;
 mod surplus;
 
 use std::collections::VecDeque;
@@ -90,6 +91,7 @@ pub struct Connections {
     handshakes: VecDeque<u32>,
     /// The last connections that have begun a handshake, oldest first.
     half_open: VecDeque<ConnId>,
+    signing: signing::SigningQueue,
     notices: VecDeque<Notice>,
     now: Instant,
     /// The time of the previous loop iteration.
@@ -128,6 +130,7 @@ impl Connections {
             tls: [const { None }; 4],
             handshakes: VecDeque::new(),
             half_open: VecDeque::new(),
+            signing: signing::SigningQueue::new(),
             notices: VecDeque::new(),
             now: Instant(0),
             previous_now: Instant(0),
@@ -642,6 +645,8 @@ impl Connections {
                     }
                     connection.out.clear();
                 }
+                // Only a refusal can be there, and there is no key to encrypt it with.
+                Layer::Signing(_) => connection.out.clear(),
                 Layer::Unknown(_) | Layer::Plain => {
                     mem::swap(&mut connection.in_flight, &mut connection.out);
                 }
@@ -747,7 +752,7 @@ impl Connections {
                 let socket = unsafe { OwnedFd::from_raw_fd(fd) };
                 let tls = match mem::replace(&mut connection.layer, Layer::Plain) {
                     Layer::Tls(session) => Some(session),
-                    Layer::Unknown(_) | Layer::Plain => None,
+                    Layer::Unknown(_) | Layer::Plain | Layer::Signing(_) => None,
                 };
                 self.forget(index);
                 self.notify(Notice::Detached(

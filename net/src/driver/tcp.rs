@@ -230,6 +230,7 @@ impl Sockets {
                 parts.connections.close_idle_clients(IDLE_CLOSES_MAX, QUIET_NANOS);
             }
         }
+        any |= parts.connections.collect_signatures();
         any |= parts.connections.continue_handshake();
         any |= parts.deliver_notices(&mut handler);
         parts.arm_tick(&ring);

@@ -15,6 +15,7 @@ use super::*;
 
 mod dialing;
 mod security;
+mod signing;
 
 /// A shard on its own thread that answers each line of bytes by itself, until stopped.
 struct Server {

@@ -8,7 +8,7 @@ mod expiry;
 
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
 
@@ -22,8 +22,8 @@ use crate::tls::certificates::expiry::{Invalidity, invalidity};
 
 /// How often the files are read. Their modification times are not used: copies and symbolic links can keep them.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest PKCS #8 encoding of an RSA key of 2,048 bits, in bytes.
-const RSA_2048_SIZE_MAX: usize = 1300;
+/// Longest encoding of a public RSA key of 2,048 bits, in bytes.
+const RSA_2048_SIZE_MAX: usize = 300;
 
 /// The certificate files, and the certificate that was last read from them.
 #[derive(Debug)]
@@ -33,6 +33,13 @@ pub(crate) struct Certificates {
     current: RwLock<Arc<CertifiedKey>>,
     /// When the certificate ends, in seconds of Unix time; 0 if that is unknown.
     end: AtomicU64,
+    is_slow: AtomicBool,
+}
+
+/// Whether a signature takes milliseconds, which is too long for a shard.
+fn is_slow(pair: &CertifiedKey) -> bool {
+    pair.key.algorithm() == RSA
+        && pair.key.public_key().is_none_or(|it| it.len() > RSA_2048_SIZE_MAX)
 }
 
 fn end_of(key: &CertifiedKey) -> u64 {
@@ -58,12 +65,6 @@ pub(crate) enum CertificateError {
     Key(PathBuf, PemError),
     #[error("tls-key: {}: does not match {}: {source}", key.display(), cert.display())]
     Mismatch { cert: PathBuf, key: PathBuf, source: rustls::Error },
-    #[error(
-        "tls-key: {}: RSA keys of more than 2,048 bits are not supported, because each signature would block \
-         a shard for milliseconds; use an ECDSA P-256 key, or RSA with 2,048 bits",
-        .0.display()
-    )]
-    SlowKey(PathBuf),
     #[error("tls: cannot start the thread that reloads the certificate: {0}")]
     Watch(std::io::Error),
 }
@@ -93,6 +94,11 @@ impl Certificates {
     /// The pair for new connections.
     pub(crate) fn current(&self) -> Arc<CertifiedKey> {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Whether the key for new connections is too slow to sign on a shard.
+    pub(crate) fn is_slow(&self) -> bool {
+        self.is_slow.load(Ordering::Relaxed)
     }
 
     /// Checks that clients can accept a chain at `now`, in seconds of Unix time.
@@ -135,14 +141,8 @@ impl Content {
         let chain =
             self.cert.certificates().map_err(|it| CertificateError::Chain(cert.clone(), it))?;
         let secret = self.key.private_key().map_err(|it| CertificateError::Key(key.clone(), it))?;
-        let size = secret.secret_der().len();
-        match certified_key(chain, secret, &aws_lc_rs::default_provider()) {
-            Err(source) => Err(CertificateError::Mismatch { cert, key, source }),
-            Ok(found) if found.key.algorithm() == RSA && size > RSA_2048_SIZE_MAX => {
-                Err(CertificateError::SlowKey(key))
-            }
-            Ok(found) => Ok(found),
-        }
+        certified_key(chain, secret, &aws_lc_rs::default_provider())
+            .map_err(|source| CertificateError::Mismatch { cert, key, source })
     }
 }
 
@@ -159,15 +159,16 @@ impl Reloader {
     fn open(cert: &Path, key: &Path) -> Result<Reloader, CertificateError> {
         let loaded = Content::read(cert, key)?;
         let found = loaded.parse(cert, key)?;
+        let is_slow = AtomicBool::new(is_slow(&found));
         let (end, current) = (AtomicU64::new(end_of(&found)), RwLock::new(Arc::new(found)));
         let certificates =
-            Certificates { cert: cert.to_owned(), key: key.to_owned(), current, end };
+            Certificates { cert: cert.to_owned(), key: key.to_owned(), current, end, is_slow };
         Ok(Reloader { certificates: Arc::new(certificates), loaded, seen: None })
     }
 
     /// Reads the files once. Returns whether the pair was replaced.
     fn check(&mut self, now: u64) -> Result<bool, CertificateError> {
-        let Certificates { cert, key, current, end } = &*self.certificates;
+        let Certificates { cert, key, current, end, .. } = &*self.certificates;
         let is_pipe =
             |path: &Path| std::fs::metadata(path).is_ok_and(|it| it.file_type().is_fifo());
         // A pipe delivers its content once.
@@ -183,6 +184,7 @@ impl Reloader {
         let found = content.parse(cert, key)?;
         self.certificates.check_validity(&found, now)?;
         end.store(end_of(&found), Ordering::Relaxed);
+        self.certificates.is_slow.store(is_slow(&found), Ordering::Relaxed);
         *current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(found);
         self.loaded = content.clone();
         Ok(true)
@@ -213,7 +215,7 @@ impl Reloader {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, KeyPair, date_time_ymd};
+    use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, KeyPair, RsaKeySize, date_time_ymd};
 
     use super::*;
 
@@ -273,6 +275,21 @@ mod tests {
             assert!(Arc::ptr_eq(&first, &reloader.certificates.current()));
         }
         assert!(reloader.check(LATER).unwrap(), "the current certificate has expired by then");
+    }
+
+    #[test]
+    fn only_rsa_keys_above_2048_bits_are_slow_also_after_a_reload() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut reloader = open_with_good_pair(dir.path());
+        assert!(!reloader.certificates.is_slow());
+        for (size, expected) in [(RsaKeySize::_3072, true), (RsaKeySize::_2048, false)] {
+            let key = KeyPair::generate_rsa_for(&rcgen::PKCS_RSA_SHA256, size).unwrap();
+            let params = CertificateParams::new(["db1".to_owned()]).unwrap();
+            write(dir.path(), [&params.self_signed(&key).unwrap().pem(), &key.serialize_pem()]);
+            assert!(!reloader.check(NOW).unwrap() && reloader.check(NOW).unwrap());
+            let opened = Reloader::open(&dir.path().join("cert"), &dir.path().join("key")).unwrap();
+            assert_eq!([&reloader, &opened].map(|it| it.certificates.is_slow()), [expected; 2]);
+        }
     }
 
     #[test]

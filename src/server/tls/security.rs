@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use annulus_net::driver::ListenerTls;
+use annulus_net::internal::Signer;
 use annulus_net::peer_connection::refusal_frame as peer_refusal_frame;
 use annulus_net::server_connection::refusal_frame;
 use annulus_net::tls::{self, NODE_NAME, any_time, provider};
@@ -47,6 +48,9 @@ const NO_TLS: &str = "this cluster requires TLS and a login; set ANNULUS_LOGIN t
 /// [`tls::ALPN`] as text.
 const CLIENTS: &str = "annulus";
 
+/// The node has one signer for this many of its cores, so a wave of handshakes leaves most of them to the shards.
+const CORES_PER_SIGNER: usize = 4;
+
 /// Why TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TlsError {
@@ -58,6 +62,8 @@ pub(crate) enum TlsError {
     Library(#[from] rustls::Error),
     #[error("tls: {0}")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
+    #[error("tls: cannot start the thread that signs handshakes: {0}")]
+    Signer(std::io::Error),
 }
 
 /// Whether a revocation may lie between two states of the cluster's secrets, each with the newest first. Only then must
@@ -79,6 +85,8 @@ pub(crate) struct Security {
     redis: Arc<ServerConfig>,
     peers: Arc<ServerConfig>,
     dialling: Arc<ClientConfig>,
+    /// Empty without the operator's files. They sleep unless the key in these is slow.
+    signers: Vec<Signer>,
     /// Whether clients of other hosts must use TLS, and whether all nodes must.
     guards: Guards,
 }
@@ -270,6 +278,13 @@ impl ClientCertVerifier for ForPeers {
     verify_tls13_signatures!();
 }
 
+/// A reload can bring a slow key at any time, and a thread that a shard started would share that shard's core.
+fn start_signers(files: &Arc<Certificates>) -> std::io::Result<Vec<Signer>> {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let start = |files: Arc<Certificates>| Signer::start(move || files.is_slow());
+    std::iter::repeat_n(Arc::clone(files), cores.div_ceil(CORES_PER_SIGNER)).map(start).collect()
+}
+
 impl Security {
     /// For a node that others reach by these names and addresses.
     ///
@@ -279,6 +294,7 @@ impl Security {
         let config = settings.config();
         let files = config.tls.as_ref().map(|(cert, key)| Certificates::serve(cert, key));
         let files = files.transpose()?;
+        let signers = files.as_ref().map(start_signers).transpose().map_err(TlsError::Signer)?;
         let state = Arc::new(State {
             names,
             files,
@@ -314,6 +330,7 @@ impl Security {
             redis: for_clients("redis", WebPkiClientVerifier::no_client_auth())?,
             peers: Arc::new(peers),
             dialling: Arc::new(dialling),
+            signers: signers.unwrap_or_default(),
             guards: Guards {
                 clients: settings.is_guarded(config.listen),
                 peers: settings.is_guarded(config.peer_listen),
@@ -378,6 +395,11 @@ impl Security {
             },
             spares_own_host: false,
         })
+    }
+
+    /// The thread that makes the slow signatures of this shard.
+    pub(crate) fn signer_of(&self, shard: u32) -> Option<&Signer> {
+        self.signers.get((shard as usize).checked_rem(self.signers.len())?)
     }
 
     /// Seconds until the operator's certificate ends.

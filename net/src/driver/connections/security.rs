@@ -1,13 +1,14 @@
 //! TLS on accepted connections that begin with it, as their first bytes tell, and on those that are dialled by it.
 //!
 //! Invariant: one step of one handshake a loop iteration, whatever the number of clients that connect at once,
-//! so that requests of others wait for 0.2 ms at most. Between the handshake's steps and after it, plaintext
-//! takes the same way as that of connections without TLS.
+//! so that requests of others wait for 0.2 ms at most. Slower steps run elsewhere: see `signing.rs`. Between the
+//! handshake's steps and after it, plaintext takes the same way as that of connections without TLS.
 
 use std::borrow::Cow;
 use std::mem;
 use std::sync::Arc;
 
+use annulus_client::internal::has_exchanged_keys;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ServerConfig};
 
@@ -64,7 +65,7 @@ impl Connections {
         }
         match &connection.layer {
             Layer::Tls(session) => session.peer_key(),
-            Layer::Unknown(_) | Layer::Plain => None,
+            Layer::Unknown(_) | Layer::Plain | Layer::Signing(_) => None,
         }
     }
 
@@ -139,6 +140,11 @@ impl Connections {
                 self.table[index as usize].layer = Layer::Plain;
                 Some(first)
             }
+            Layer::Signing(signing) => {
+                signing.later.extend_from_slice(bytes);
+                self.settle(index);
+                None
+            }
             Layer::Tls(session) if session.is_handshaking() || connection.in_handshakes => {
                 session.keep(bytes);
                 self.queue_handshake(index);
@@ -152,7 +158,7 @@ impl Connections {
         }
     }
 
-    fn queue_handshake(&mut self, index: u32) {
+    pub(super) fn queue_handshake(&mut self, index: u32) {
         let connection = &mut self.table[index as usize];
         if !mem::replace(&mut connection.in_handshakes, true) {
             self.handshakes.push_back(index);
@@ -177,14 +183,21 @@ impl Connections {
             let mut plain = self.pool.pop().unwrap_or_default();
             let connection = &mut self.table[index as usize];
             let Layer::Tls(session) = &mut connection.layer else { continue };
-            let outcome = session.receive(&mut [], &mut plain);
-            if self.answered(index, outcome) {
-                // The first requests may arrive together with the last message of the handshake, and the end
-                // of the connection behind them.
-                let connection = &mut self.table[index as usize];
-                connection.held.extend_from_slice(&plain);
-                if !plain.is_empty() || connection.ended.is_some() {
-                    self.set_ready(index);
+            if connection.needs_signer && !has_exchanged_keys(session) {
+                match connection.ended {
+                    Some(by) => self.end(index, by),
+                    None => self.queue_signing(index),
+                }
+            } else {
+                let outcome = session.receive(&mut [], &mut plain);
+                if self.answered(index, outcome) {
+                    // The first requests may arrive together with the last message of the handshake, and the end
+                    // of the connection behind them.
+                    let connection = &mut self.table[index as usize];
+                    connection.held.extend_from_slice(&plain);
+                    if !plain.is_empty() || connection.ended.is_some() {
+                        self.set_ready(index);
+                    }
                 }
             }
             self.give_back(plain);
@@ -217,12 +230,18 @@ impl Connections {
             }
         };
         session.keep(first);
+        // If a slow key is loaded during this handshake, the shard makes that one signature.
+        connection.needs_signer = self.signing.is_needed(listener_kind, first);
         *layer = Layer::Tls(Box::new(session));
         self.half_open.push_back(id);
         if self.half_open.len() > self.limits.half_open
             && let Some(oldest) = self.half_open.pop_front()
             && let Some(connection) = self.find_open(oldest)
-            && matches!(&connection.layer, Layer::Tls(session) if session.is_handshaking())
+            && match &connection.layer {
+                Layer::Tls(session) => session.is_handshaking(),
+                Layer::Signing(_) => true,
+                Layer::Unknown(_) | Layer::Plain => false,
+            }
         {
             self.stats.shed += 1;
             self.fail(oldest.index, ClosedBy::SlowReader);
@@ -231,7 +250,7 @@ impl Connections {
     }
 
     /// After a session has received bytes: sends its answer. Returns whether the connection goes on.
-    fn answered(&mut self, index: u32, outcome: Result<(), rustls::Error>) -> bool {
+    pub(super) fn answered(&mut self, index: u32, outcome: Result<(), rustls::Error>) -> bool {
         let connection = &mut self.table[index as usize];
         let has_answer = connection.unsent() > 0;
         if has_answer && !mem::replace(&mut connection.dirty, true) {

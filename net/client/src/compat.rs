@@ -22,6 +22,15 @@ pub enum UnreachableCause {
 }
 
 impl Error {
+    /// Whether a node has rejected the client's login, or the user lacks a permission. Trying again does not help.
+    ///
+    /// The first of these cases is usually [`Error::Unreachable`], and the second is [`Error::Refused`].
+    #[must_use]
+    pub fn is_denied(&self) -> bool {
+        matches!(self, Error::Refused { status: Status::DENIED, .. })
+            || self.has_cause(UnreachableCause::LoginRefused)
+    }
+
     /// Whether this is [`Error::Unreachable`], and an attempt has failed with this cause. An error can have several
     /// causes, because a client tries several addresses.
     #[doc(hidden)]

@@ -114,7 +114,7 @@
 //! # Authentication and TLS
 //!
 //! Pass the line that `annulus user add` prints to [`Client::connect_url`], or to [`parse_url`] if you need other
-//! options or a [`Tls`] of your own. [`Client::set_login`] gives a running client a rotated secret.
+//! options or a [`Tls`] of your own. [`Client::set_login_checked`] gives a running client a rotated secret.
 //!
 //! Items that this documentation does not show serve the other crates of Annulus, and are not offered to programs.
 

@@ -6,16 +6,25 @@
 //! uses TLS never stops using it. No error contains a secret.
 
 use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_wire::hello::Replica;
 use annulus_wire::login::Login;
 use annulus_wire::request::Refusal;
+use annulus_wire::status::Status;
 
+use super::fork::Owner;
 use super::handshake::Opened;
 use super::pool::{Pool, State};
+use super::slots::LIMIT_MIN;
 use super::target::refused;
 use super::types::{ClientOptions, Error, Result};
-use super::{Access, BlockingClient, Client, Tls, warn};
+use super::{Access, BlockingClient, Client, Effect, Tls, block_on, warn};
+
+/// How long a rejected login is tried again, because the nodes may not know its secret yet.
+const SECRET_SPREAD_TIME: Duration = Duration::from_secs(1);
 
 /// The default options and the access for a login (`annulus://NAME:SECRET@HOST:PORT`), or for a comma-separated list
 /// of addresses. Without an address, the node on this host is used.
@@ -68,7 +77,7 @@ impl Client {
     ///
     /// It returns at once. New connections use the login, and the open ones are replaced in the background without
     /// failing a request. If a node refuses the login, the client logs a warning and keeps its connections to that
-    /// node.
+    /// node, but cannot open new ones. [`Client::set_login_checked`] prevents that.
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the client is closed, or TLS cannot be used here.
@@ -86,6 +95,58 @@ impl Client {
         drop(state);
         pool.continue_introduction(now);
         pool.existing_lock_client().map_or(Ok(()), |client| client.set_login(login))
+    }
+
+    /// As [`Client::set_login`], but first waits until a node accepts the login. After an error, the client keeps its
+    /// previous login, so a mistyped secret has no effect.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with [`Status::DENIED`] if the nodes still reject the login after 1 s.
+    /// [`Error::Unreachable`] if no node responds, and as [`Client::set_login`].
+    pub async fn set_login_checked(&self, login: Login) -> Result<()> {
+        let client = self.local()?;
+        client.in_this_process(Effect::None, pin!(client.check_login(login.clone()))).await??;
+        self.set_login(login)
+    }
+
+    async fn check_login(&self, login: Login) -> Result<()> {
+        let trial = self.with_trial_login(login)?;
+        let retry_until = self.deadline(Some(SECRET_SPREAD_TIME));
+        loop {
+            // A silent node can prolong an attempt long after the others have rejected it.
+            let is_last = self.pool.timer.clock.now() >= retry_until;
+            let Err(error) = trial.introduce(trial.connect_deadline()).await else { return Ok(()) };
+            self.pool.check_open()?;
+            let what = trial.pool.last_denial().ok_or(error)?;
+            if is_last {
+                let message = format!(
+                    "the nodes reject the new login ({what}); the client keeps the previous one"
+                );
+                return Err(Error::Refused { status: Status::DENIED, detail: 0, message });
+            }
+            self.pause(Duration::ZERO, 80..120).await;
+        }
+    }
+
+    /// A separate client of the same cluster, so that a rejection affects no running call.
+    fn with_trial_login(&self, login: Login) -> Result<Client> {
+        let access = self.pool.settings().access.clone().with_login(login);
+        let access = access.map_err(|error| Error::Unreachable { what: error.to_string() })?;
+        let mut options =
+            ClientOptions { cluster: self.pool.cluster(), ..self.pool.options.clone() };
+        {
+            // The given addresses may be down by now.
+            let down = self.pool.nodes_down();
+            let state = self.pool.lock();
+            let mut known: Vec<_> = state.addresses.iter().collect();
+            known.sort_by_key(|(node, _)| {
+                (down.contains(node), state.slots.link_to(**node).is_none())
+            });
+            options.addresses.splice(0..0, known.into_iter().map(|(_, address)| address.clone()));
+        }
+        let workers = Arc::clone(&self.pool.workers);
+        let pool = Pool::start_on(workers, Arc::default(), options, access, LIMIT_MIN)?;
+        Ok(Client { owner: Owner::new(Arc::clone(&pool)), pool, flush: self.flush })
     }
 }
 
@@ -105,6 +166,14 @@ impl BlockingClient {
     /// As for the asynchronous client.
     pub fn set_login(&self, login: Login) -> Result<()> {
         self.asynchronous().set_login(login)
+    }
+
+    /// As [`Client::set_login_checked`].
+    ///
+    /// # Errors
+    /// As for the asynchronous method.
+    pub fn set_login_checked(&self, login: Login) -> Result<()> {
+        block_on(self.asynchronous().set_login_checked(login))
     }
 }
 

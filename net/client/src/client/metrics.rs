@@ -28,6 +28,9 @@ pub struct ClientMetrics {
     pub may_be_applied: u64,
     /// Total time of the answered requests, from their first attempt to their answer.
     pub answered_time: Duration,
+    /// The part of `answered_time` that belongs to feeds and mirrors, whose requests wait on purpose. Subtract it to
+    /// measure latency, as the Python, Go and Java drivers do.
+    pub feed_time: Duration,
     /// Attempts after the first of a request: retries, failovers and hedges.
     pub resends: u64,
     /// Attempts that a rate limit has refused.
@@ -51,7 +54,9 @@ pub(super) struct Counters {
     refused: Counter,
     not_started: Counter,
     may_be_applied: Counter,
+    /// Without `feed_us`.
     pub(super) answered_us: Counter,
+    pub(super) feed_us: Counter,
     pub(super) resends: Counter,
     pub(super) rate_limited: Counter,
     pub(super) connections_opened: Counter,
@@ -85,12 +90,14 @@ impl Counters {
 
     /// The counters, without the present state.
     pub(super) fn read(&self) -> ClientMetrics {
+        let feed_time = Duration::from_micros(self.feed_us.get());
         ClientMetrics {
             answered: self.answered.get(),
             refused: self.refused.get(),
             not_started: self.not_started.get(),
             may_be_applied: self.may_be_applied.get(),
-            answered_time: Duration::from_micros(self.answered_us.get()),
+            answered_time: Duration::from_micros(self.answered_us.get()) + feed_time,
+            feed_time,
             resends: self.resends.get(),
             rate_limited: self.rate_limited.get(),
             connections_opened: self.connections_opened.get(),

@@ -326,7 +326,11 @@ impl<'a> Race<'a> {
             Err(error) if !self.call.has_entry_results() => error,
             _ => match self.call.take_answer() {
                 answer if answer.status.class() == Class::Answered => {
-                    pool.counters.answered_us.add(self.now().nanos_since(self.began) / 1000);
+                    let time_us = match self.spec.request {
+                        Outgoing::Changes(_) => &pool.counters.feed_us,
+                        _ => &pool.counters.answered_us,
+                    };
+                    time_us.add(self.now().nanos_since(self.began) / 1000);
                     pool.retry().succeeded();
                     self.call.node_to_avoid().into_iter().for_each(|node| pool.behind(node));
                     // The nodes of unanswered attempts become doubtful, and are probed.

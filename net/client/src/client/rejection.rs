@@ -96,6 +96,11 @@ impl Pool {
         self.rejection(&mut self.lock(), self.timer.clock.now()).is_some()
     }
 
+    /// The address and the error of the latest refusal, unless that address has since failed in another way.
+    pub(super) fn last_denial(&self) -> Option<String> {
+        self.lock().rejections.by_address.values().max().map(|(_, what)| what.clone())
+    }
+
     /// A refusal counts for longer than the introductions of failing calls take to renew it.
     fn recent_refusal(&self, state: &State, now: Instant) -> Option<Error> {
         if !state.rejections.is_in_doubt {

@@ -71,7 +71,6 @@ impl Namespace {
     ///
     /// # Errors
     /// As [`Namespace::update_with`].
-    #[doc(hidden)]
     pub async fn update_in_order<E: From<Error>>(
         &self,
         key: &[u8],

@@ -408,9 +408,18 @@ fn rejected_login_fails_calls_unsent_until_it_is_valid_again() {
     ] {
         assert!(error.has_cause(crate::UnreachableCause::LoginRefused), "{error}");
         assert!(error.to_string().contains("the nodes reject the login"), "{error}");
+        assert!(error.is_denied() && error.class() == Class::NotStarted, "{error}");
     }
     cluster.nodes[1].store.secrets.valid.lock().unwrap().push(1);
     until("the client has recovered", || space.put(b"k", b"w").is_ok());
+}
+
+#[test]
+fn checked_login_revives_a_client_although_a_node_is_paused() {
+    let cluster = Cluster::start();
+    let (client, space, _paused) = with_expired_secret(&cluster);
+    client.set_login_checked(login::url(&cluster.nodes[0], 2).parse().unwrap()).unwrap();
+    space.put(b"k", b"w").unwrap();
 }
 
 #[test]

@@ -70,6 +70,20 @@ fn linearizable_feed_uses_a_majority_where_it_can() {
 }
 
 #[test]
+fn feed_time_is_the_part_of_the_answered_time_that_feeds_take() {
+    let (cluster, space) = start(FEATURES);
+    change_feeds(&cluster, |it| it.is_on = true);
+    let client = space.asynchronous().client.clone();
+    space.get(b"k").unwrap();
+    let before = client.metrics();
+    assert!(before.answered_time > Duration::ZERO && before.feed_time == Duration::ZERO);
+    space.changes(ChangesOptions::default()).last().unwrap().unwrap();
+    let after = client.metrics();
+    assert!(after.feed_time > Duration::ZERO);
+    assert_eq!(after.answered_time - after.feed_time, before.answered_time);
+}
+
+#[test]
 fn following_feed_gives_up_only_with_a_timeout_of_its_own() {
     let (cluster, space) = start(FEATURES);
     change_feeds(&cluster, |it| (it.is_on, it.failure) = (true, Some(Status::UNAVAILABLE)));

@@ -96,6 +96,43 @@ fn new_login_replaces_the_connections_without_failing_a_write() {
 }
 
 #[test]
+fn checked_login_replaces_the_old_one_only_if_a_node_accepts_it() {
+    let server = FakeServer::start();
+    let secrets = &server.store.secrets;
+    *secrets.valid.lock().unwrap() = vec![1];
+    let (_, access) = parse_url(&url(&server, 1)).unwrap();
+    let client = BlockingClient::connect_with(server.options(), access).unwrap();
+    let login = |secret| url(&server, secret).parse::<Login>().unwrap();
+    let in_use = || client.asynchronous().pool.settings().access.login.clone().unwrap();
+
+    let error = client.set_login_checked(login(3)).unwrap_err();
+    assert!(error.is_denied() && error.class() == Class::Refused, "{error}");
+    assert!(error.to_string().contains("wrong secret") && !error.to_string().contains("0303"));
+    // This opens a connection.
+    client.refresh().unwrap();
+
+    server.store.refuse.store(true, Ordering::SeqCst);
+    let error = client.set_login_checked(login(2)).unwrap_err();
+    assert!(matches!(error, Error::Unreachable { .. }) && !error.is_denied(), "{error}");
+    server.store.refuse.store(false, Ordering::SeqCst);
+    assert_eq!(in_use(), login(1));
+
+    // The node receives the new secret only after the client has tried it.
+    secrets.received.lock().unwrap().clear();
+    std::thread::scope(|scope| {
+        let changed = scope.spawn(|| client.set_login_checked(login(2)));
+        until("the secret was tried", || secrets.received.lock().unwrap().contains(&2));
+        *secrets.valid.lock().unwrap() = vec![2];
+        changed.join().unwrap().unwrap();
+    });
+    assert_eq!(in_use(), login(2));
+    client.refresh().unwrap();
+
+    client.close();
+    assert_eq!(client.set_login_checked(login(2)), Err(Error::closed()));
+}
+
+#[test]
 fn login_without_a_fingerprint_does_not_turn_tls_off() {
     let plain: Login = format!("annulus://shop:{}@a", "5e".repeat(20)).parse().unwrap();
     let secured = Access::default().with_login(Login { authority: Some([1; 32]), ..plain.clone() });

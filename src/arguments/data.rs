@@ -382,6 +382,9 @@ pub struct ImportArguments {
     /// Character encoding, such as windows-1252 [default: UTF-8, or UTF-16 if detected].
     #[arg(long, value_name = "NAME")]
     pub encoding: Option<TextEncoding>,
+    /// Skip the keys that exist. Outside a linearizable namespace, the import can still overwrite a concurrent write.
+    #[arg(long)]
+    pub if_absent: bool,
     /// Maximum number of keys per second.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub rate: Option<u64>,

@@ -117,10 +117,12 @@ pub(super) fn get(arguments: GetArguments) -> Outcome {
             print_notice("not found");
             Ok(Exit::Negative)
         }
-        count => Err(Failure::negative(format!(
-            "the key has {count} concurrent values; read them with --json, and replace them with \
-             `annulus put --context`"
-        ))),
+        count => {
+            let read = if arguments.server.json { "" } else { "read them with --json, and " };
+            Err(Failure::negative(format!(
+                "the key has {count} concurrent values; {read}replace them with `annulus put --context`"
+            )))
+        }
     }
 }
 

@@ -60,7 +60,7 @@ const COMMON_OPTIONS: CommonOptions<'_> = &[
     ("watch", "limit ns addr"),
     ("lock", "ttl wait ns addr"),
     ("range", "from to prefix reverse limit ns addr json"),
-    ("import", "format strict checkpoint ns addr"),
+    ("import", "format if-absent checkpoint ns addr"),
     ("export", "format versions ns addr"),
     ("ns create", "n mode items ttl changes addr"),
     ("ns set", "n ttl changes dc addr"),

@@ -9,14 +9,14 @@
 //! warnings.rs  reports doubtful decisions; artifacts.rs: formatting in a row that would be stored as data
 //! reader.rs    keys -> checked keys; overwrites.rs, sorter.rs: duplicate keys; checkpoint.rs: resuming
 //! migrate.rs   a Redis snapshot or server -> keys
-//! this file    keys -> node
+//! this file    keys -> node; guard.rs: the requests of `--if-absent`
 //! ```
 //!
-//! Invariant: every line is counted once, as written or as failed. Failed lines are reported on stderr with
+//! Invariant: every line is counted once, as written, existing or failed. Failed lines are reported on stderr with
 //! their number (the first [`REPORTED_ERRORS_MAX`]). A bad line stops nothing unless `--strict` is given; a lost
 //! connection to the node stops everything. If the node is busy, fewer writes are sent at a time, and refused
 //! ones are retried, with pauses, for at most [`RETRY_TIMEOUT`] per line. Only one line per key is in flight at a
-//! time, so the last one wins.
+//! time, so the last one wins, or the first with `--if-absent`.
 
 mod artifacts;
 mod checkpoint;
@@ -24,6 +24,7 @@ mod cqlsh;
 mod error;
 mod foreign;
 mod form;
+mod guard;
 mod ignored_item;
 mod input;
 mod kv_export;
@@ -52,7 +53,7 @@ use annulus_net::client::{
     BlockingClient, BlockingNamespace, Error, Pipeline, WriteOptions, Written,
 };
 use annulus_net::wire::hello::Mode;
-use annulus_net::wire::{OperationFlags, Status, Ttl};
+use annulus_net::wire::{Condition, OperationFlags, Status, Ttl};
 use encoding_rs::Encoding;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
@@ -62,6 +63,7 @@ use crate::cli::data::ttl;
 use crate::cli::import::checkpoint::Checkpoint;
 pub(super) use crate::cli::import::checkpoint::describe;
 use crate::cli::import::error::FileError;
+use crate::cli::import::guard::{Guard, Guards, Step};
 use crate::cli::import::input::{InputFile, Peeked};
 pub(super) use crate::cli::import::input::{MARK, Stdin};
 use crate::cli::import::reader::Reader;
@@ -248,10 +250,10 @@ pub(super) fn run(arguments: ImportArguments) -> Outcome {
         return Err(Failure::usage(message));
     }
     let ((namespace, client), name) = (target?, &arguments.namespace.ns);
-    let mut reader = Reader::new(records, &options, &client, name, Vec::new());
+    let mut reader = Reader::new(records, &options, &client, &arguments, Vec::new());
     if arguments.fail_on_warning && !file.is_stream() {
         let printed = check_for_warnings(reader).inspect_err(|_| file.bar.finish_and_clear())?;
-        reader = Reader::new(open(file.unpack()?)?, &options, &client, name, printed);
+        reader = Reader::new(open(file.unpack()?)?, &options, &client, &arguments, printed);
     }
     let open_checkpoint = |path| {
         let mut checkpoint = Checkpoint::open(path, &client, &format!("--ns {name}"))?;
@@ -300,15 +302,18 @@ fn store(
     let document = json!({
         "written": tally.written,
         "failed": tally.failed,
+        "existing": tally.existing,
         "overwritten": reader.overwritten,
         "resumed": resumed,
         "warnings": reader.warnings,
         "seconds": seconds,
     });
     let mut text = tally.sentence(seconds);
-    for (count, what) in
-        [(reader.overwritten.unwrap_or(0), "overwritten"), (resumed, "stored by an earlier import")]
-    {
+    for (count, what) in [
+        (tally.existing, "skipped as existing"),
+        (reader.overwritten.unwrap_or(0), "overwritten"),
+        (resumed, "stored by an earlier import"),
+    ] {
         text.extend((count > 0).then(|| format!("; {count} {what}")));
     }
     print_summary(arguments, &tally, &text, &document)?;
@@ -384,7 +389,7 @@ struct Import {
     /// many replies.
     depth: usize,
     answered: usize,
-    /// Lines to send again because the node was busy, the oldest first.
+    /// Lines that are due for their next request, then those that a busy node has refused, the oldest first.
     again: VecDeque<Sent>,
     /// Keys in flight, each with the lines that wait for the one before.
     keys: AHashMap<Vec<u8>, VecDeque<Sent>>,
@@ -395,6 +400,8 @@ struct Import {
     behind: usize,
     /// Size of the keys and values of all lines in memory.
     bytes: usize,
+    /// Only with `--if-absent`.
+    guards: Option<Guards>,
     pace: Option<Pace>,
     bar: ProgressBar,
     shows_progress: bool,
@@ -415,6 +422,7 @@ impl Import {
             has_reported_retries: false,
             behind: 0,
             bytes: 0,
+            guards: arguments.if_absent.then(|| Guards::new(namespace.mode())),
             pace: arguments.rate.map(Pace::new),
             shows_progress: !bar.is_hidden(),
             bar,
@@ -491,7 +499,8 @@ impl Import {
             self.wait_for_progress();
         }
         self.bytes += size;
-        let sent = Sent { origin, line, first_refused: None, due: None };
+        let guard = self.guards.as_mut().map(|guards| guards.guard(&line));
+        let sent = Sent { origin, line, guard, first_refused: None, due: None };
         match self.keys.get_mut(&sent.line.key) {
             Some(behind) => {
                 behind.push_back(sent);
@@ -546,9 +555,18 @@ impl Import {
             Expiry::At(millis) => Ttl::At(millis),
         };
         let flags = OperationFlags::default().with_if(sent.line.is_hashed, OperationFlags::HASHED);
-        let options = WriteOptions { ttl, flags, ..WriteOptions::default() };
+        let step = sent.guard.as_ref().map_or(Step::Write, |guard| guard.step(&sent.line));
+        let (condition, flags, value) = match step {
+            Step::Write => (Condition::Always, flags, sent.line.value.clone()),
+            Step::PutIfAbsent => (Condition::IfAbsent, flags, sent.line.value.clone()),
+            // The driver sends such a delete as a read.
+            Step::CheckAbsence => {
+                (Condition::IfAbsent, flags.with_if(true, OperationFlags::STRICT), None)
+            }
+        };
+        let options = WriteOptions { ttl, flags, condition, ..WriteOptions::default() };
         let key = sent.line.key.clone();
-        let finished = match sent.line.value.clone() {
+        let finished = match value {
             Some(value) => self.pipeline.put(sent, key, value, options),
             None => self.pipeline.delete(sent, key, options),
         };
@@ -619,6 +637,9 @@ impl Import {
             self.answered = 0;
             self.depth = (self.depth + 1).min(DEPTH_MAX);
         }
+        if result.is_ok() && sent.guard.as_mut().is_some_and(|guard| guard.advance(&sent.line)) {
+            return self.again.push_front(Sent { first_refused: None, due: Some(now), ..sent });
+        }
         self.tally.count(&sent, result);
         self.bytes = self.bytes.saturating_sub(sent.line.size());
         // The next line of the key can be sent.
@@ -648,6 +669,8 @@ enum Origin {
 struct Sent {
     origin: Origin,
     line: Line,
+    /// Only with `--if-absent`.
+    guard: Option<Guard>,
     /// When the node first refused it as busy.
     first_refused: Option<Instant>,
     /// When it may be sent again.
@@ -668,6 +691,8 @@ impl Display for Sent {
 #[derive(Debug, Default)]
 struct Tally {
     written: u64,
+    /// Lines that `--if-absent` has skipped.
+    existing: u64,
     failed: u64,
     /// The exit codes of all failures.
     exits: std::collections::BTreeSet<Exit>,
@@ -683,6 +708,7 @@ impl Tally {
         self.not_started += u64::from(matches!(result, Err(Error::NotStarted { .. })));
         match result {
             Ok(_) => self.written += 1,
+            Err(Error::ConditionFailed { .. }) => self.existing += 1,
             Err(error) => self.fail(line, exit_of(&error), &error.to_string()),
         }
     }

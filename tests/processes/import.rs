@@ -146,3 +146,54 @@ fn killed_import_continues_from_its_checkpoint() {
     interrupt();
     assert_ne!(server.cli(&arguments).expect_code(0).json()["resumed"], 0);
 }
+
+#[test]
+fn import_if_absent_adds_missing_keys_with_their_expiry_and_changes_no_others() {
+    let dir = scratch();
+    let server = start(&dir);
+    let lines = [
+        json!({ "key": "changed", "value": "old" }),
+        json!({ "key": "changed", "value": "old sibling" }),
+        json!({ "key": "kept", "deleted": true }),
+        json!({ "key": "deleted", "value": "old", "expires_at": "2099-01-31T12:00:00Z" }),
+        json!({ "key": "twice", "value": "first", "ttl": "0s" }),
+        json!({ "key": "twice", "value": "second", "ttl": "0s" }),
+    ];
+    // More keys than the pipeline holds.
+    let more = (0..1_000).map(|it| json!({ "key": format!("k{it}"), "value": "v" }));
+    let text = String::from_iter(lines.into_iter().chain(more).map(|it| format!("{it}\n")));
+    let path = file(&dir, "a.jsonl", &text);
+    for (mode, twice) in
+        [("lww", &["first"][..]), ("linearizable", &["first"]), ("siblings", &["first", "second"])]
+    {
+        let run = |line: &[&str]| server.cli(&[line, &["--ns", mode]].concat());
+        let _ = server.cli(&["ns", "create", mode, "--mode", mode, "--ttl", "1d"]).expect_code(0);
+        for key in ["changed", "kept", "deleted"] {
+            let _ = run(&["put", key, "new"]).expect_code(0);
+        }
+        let _ = run(&["del", "deleted"]).expect_code(0);
+        let import = || {
+            let ran = run(&["import", &path, "--if-absent"]).expect_code(0);
+            assert_eq!(ran.stderr.contains("only the first row"), mode != "siblings", "{ran:?}");
+            ["written", "existing", "overwritten"].map(|it| ran.json()[it].as_u64().unwrap())
+        };
+        let written = 1_001 + twice.len() as u64;
+        assert_eq!(import(), [written, 1_006 - written, 0], "{mode}");
+        assert_eq!(import(), [0, 1_006, 0], "{mode}");
+
+        let values = |key, field: &str| {
+            let read = run(&["get", key, "--json"]).json();
+            let mut found = Vec::from_iter(
+                read["values"].as_array().unwrap().iter().map(|it| it[field].clone()),
+            );
+            found.sort_by_key(Value::to_string);
+            found
+        };
+        assert_eq!([values("changed", "value"), values("kept", "value")], [["new"], ["new"]]);
+        assert_eq!(values("deleted", "expires_at"), ["2099-01-31T12:00:00.000Z"]);
+        assert_eq!(values("twice", "value"), twice);
+        assert!(values("twice", "expires_at").iter().all(Value::is_null));
+        let several = run(&["get", "twice", "--json"]);
+        assert!(!several.stderr.contains("--json"), "{several:?}");
+    }
+}

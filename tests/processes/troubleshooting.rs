@@ -63,7 +63,7 @@ fn troubleshooting_page_commands_run() {
             site.succeed(0, "annulus user add shop --read default --for 1ms >/dev/null");
         }
         "Data was deleted or overwritten by mistake" => {
-            site.succeed(0, &format!("annulus backup {place}"));
+            site.succeed(0, &format!("annulus backup {place} && annulus del 7"));
         }
         "Most nodes are lost" => {
             [1, 3].into_iter().for_each(|host| site.kill(host));

@@ -268,7 +268,7 @@ impl Migration<'_> {
         let changes = self.report.source_changes().filter(|_| is_read);
         tally.print_unreported("keys");
         let skipped: u64 = self.report.skipped_counts().values().sum();
-        if is_read && tally.written + tally.failed + skipped + resumed == 0 {
+        if is_read && tally.written + tally.existing + tally.failed + skipped + resumed == 0 {
             self.report.note(Notice::Empty(match (self.report.expired, self.chosen.is_empty()) {
                 (1.., _) => "all keys have expired",
                 (0, true) => "the source contains no keys",
@@ -280,6 +280,7 @@ impl Migration<'_> {
         let document = json!({
             "written": tally.written,
             "failed": tally.failed,
+            "existing": tally.existing,
             "skipped": skipped,
             "skipped_by_reason": by_reason,
             "expired": self.report.expired,
@@ -295,6 +296,7 @@ impl Migration<'_> {
         let mut text = format!("{} stored in {seconds:.1} s", keys(tally.written));
         for (count, what) in [
             (tally.failed, "failed"),
+            (tally.existing, "skipped as existing"),
             (skipped, "skipped"),
             (self.report.expired, "expired"),
             (resumed, "read by an earlier import"),

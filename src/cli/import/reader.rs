@@ -8,7 +8,7 @@ use annulus_engine::model::limits::{KEY_SIZE_MAX, VALUE_SIZE_CEILING};
 use annulus_net::client::BlockingClient;
 
 use crate::cli::Failure;
-use crate::cli::arguments::Header;
+use crate::cli::arguments::{Header, ImportArguments};
 use crate::cli::import::overwrites::OverwriteDetector;
 use crate::cli::import::records::{Found, Records};
 use crate::cli::import::warnings::Warning;
@@ -23,6 +23,8 @@ pub(super) struct Reader {
     has_items: bool,
     /// `None` in a `siblings` namespace, where no line overwrites another.
     overwrites: Option<OverwriteDetector>,
+    /// Of the lines of one key, the first is stored instead of the last.
+    keeps_first: bool,
     is_empty: bool,
     pub(super) numbering: Numbering,
     /// Number of lines that a later line overwrites, once that is known.
@@ -41,7 +43,7 @@ impl Reader {
         mut records: Records,
         options: &FormatOptions,
         client: &BlockingClient,
-        namespace: &str,
+        arguments: &ImportArguments,
         printed: Vec<String>,
     ) -> Reader {
         let limit = client.welcome().map_or(0, |welcome| welcome.limits.value_size_max);
@@ -50,12 +52,13 @@ impl Reader {
         if !options.has_items {
             warnings.extend(records.ignore_item_columns());
         }
-        let has_siblings = super::has_siblings(client, namespace);
+        let has_siblings = super::has_siblings(client, &arguments.namespace.ns);
         let mut reader = Reader {
             records,
             header: options.header,
             has_items: options.has_items,
             overwrites: (!has_siblings).then(OverwriteDetector::new),
+            keeps_first: arguments.if_absent,
             is_empty: true,
             numbering: options.numbering(),
             overwritten: has_siblings.then_some(0),
@@ -87,6 +90,12 @@ impl Reader {
     /// Reports the lines that overwrite each other, among those that were read.
     pub(super) fn finish(&mut self) {
         match self.overwrites.take().map(|overwrites| overwrites.finish(self.numbering)) {
+            Some(Ok(found)) if self.keeps_first => {
+                self.overwritten = Some(0);
+                if found.count > 0 {
+                    self.warn(&Warning::RepeatedKeys(found.count));
+                }
+            }
             Some(Ok(found)) => {
                 self.overwritten = Some(found.count);
                 if found.count > 0 {

@@ -83,6 +83,10 @@ pub(super) enum Warning {
     NotUtf8,
     #[error("{0}")]
     Overwrites(Overwrites),
+    #[error(
+        "the key of an earlier row is repeated in {0} of the rows; --if-absent stores only the first row of a key"
+    )]
+    RepeatedKeys(u64),
     #[error("cannot check whether rows overwrite each other: {0}")]
     UncheckedOverwrites(String),
     #[error("{0} has no effect on this format; for a CSV file, add --format csv")]

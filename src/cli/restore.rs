@@ -82,7 +82,7 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
         report(&plan, &done, &surplus_files, users.await?, has_newer, arguments)
     };
     run(async {
-        // Dropping the restore removes its temporary directory.
+        // A signal must not leave the progress bar on the terminal.
         let session = signals.session();
         let outcome = match select(Box::pin(restoring), Box::pin(session.stopped())).await {
             Either::Left((outcome, _)) => Some(outcome),

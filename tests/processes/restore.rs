@@ -795,7 +795,7 @@ fn restore_of_many_shards_needs_few_descriptors() {
 }
 
 #[test]
-fn signal_ends_a_restore_and_removes_its_temporary_directory() {
+fn killed_restore_leaves_no_temporary_files() {
     let dir = scratch();
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
     run(&node, &format!("backup {}", text(&target)));
@@ -806,12 +806,16 @@ fn signal_ends_a_restore_and_removes_its_temporary_directory() {
     assert!(Command::new("mkfifo").arg(&manifest).status().unwrap().success());
     let temporary = dir.path().join("tmp");
     std::fs::create_dir(&temporary).unwrap();
-    for signal in [libc::SIGINT, libc::SIGTERM] {
+    for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGKILL] {
         let mut command = Command::new(binary());
         command.args(["restore", text(&target), "--addr", &node.client.to_string()]);
         let mut restore =
             Background(command.env_clear().env("TMPDIR", &temporary).spawn().unwrap());
-        eventually("the restore has a directory", LONG, || !names(&temporary).is_empty());
+        eventually("the restore has a spool and a file of the shard", LONG, || {
+            let open = std::fs::read_dir(format!("/proc/{}/fd", restore.0.id())).unwrap();
+            let files = open.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
+            files.filter(|file| file.starts_with(&temporary)).count() >= 2
+        });
         restore.signal(signal);
         assert_eq!(restore.0.wait().unwrap().signal(), Some(signal));
         assert_eq!(names(&temporary), [""; 0]);

@@ -1,7 +1,10 @@
 //! The disk and the runtime with which a restore lets the engine replay a shard's manifest and log.
 //!
-//! Invariant: all files are temporary, so nothing is synced. Calls block the thread.
+//! Invariant: the names of files exist only in memory, so nothing is left when the process is killed, and nothing is
+//! synced. Calls block the thread.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -17,9 +20,13 @@ use annulus_engine::{Error, Result};
 
 const ALIGNMENT: usize = 512;
 
-/// The file system of this host.
-#[derive(Clone, Copy)]
-pub(super) struct LocalDisk;
+/// A file system of anonymous temporary files. Each file occupies a descriptor until it is removed.
+#[derive(Clone)]
+pub(super) struct ScratchDisk {
+    /// The directory of this host that provides the space.
+    dir: Rc<Path>,
+    files: Rc<RefCell<BTreeMap<PathBuf, Rc<std::fs::File>>>>,
+}
 
 #[derive(Clone)]
 pub(super) struct LocalFile {
@@ -28,7 +35,7 @@ pub(super) struct LocalFile {
 }
 
 /// Adds the operation and the path to the error of a system call.
-pub(super) fn call<T>(what: &str, path: &Path, done: io::Result<T>) -> Result<T> {
+fn call<T>(what: &str, path: &Path, done: io::Result<T>) -> Result<T> {
     done.map_err(|error| Error::io(what, path, error))
 }
 
@@ -56,42 +63,83 @@ pub fn read_blocking(
     Ok(buf)
 }
 
-impl Disk for LocalDisk {
+impl ScratchDisk {
+    pub(super) fn new(dir: &Path) -> ScratchDisk {
+        ScratchDisk { dir: dir.into(), files: Rc::default() }
+    }
+
+    /// Creates a file with this content, or replaces it.
+    pub(super) fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        let file = tempfile::tempfile_in(&self.dir)?;
+        file.write_all_at(bytes, 0)?;
+        self.files.borrow_mut().insert(path.to_owned(), Rc::new(file));
+        Ok(())
+    }
+
+    /// Replaces all files below `to` by those below `from`.
+    pub(super) fn replace_dir(&self, from: &Path, to: &Path) {
+        let kept = self.files.take().into_iter().filter(|(path, _)| !path.starts_with(to));
+        let moved = |path: &Path| Some(to.join(path.strip_prefix(from).ok()?));
+        self.files.replace(kept.map(|(path, file)| (moved(&path).unwrap_or(path), file)).collect());
+    }
+
+    fn get(&self, path: &Path) -> io::Result<Rc<std::fs::File>> {
+        self.files
+            .borrow()
+            .get(path)
+            .cloned()
+            .ok_or_else(|| io::Error::from_raw_os_error(libc::ENOENT))
+    }
+
+    fn take(&self, path: &Path) -> io::Result<Rc<std::fs::File>> {
+        self.get(path).inspect(|_| drop(self.files.borrow_mut().remove(path)))
+    }
+
+    fn add(&self, path: &Path, file: Rc<std::fs::File>) -> io::Result<()> {
+        if self.files.borrow().contains_key(path) {
+            return Err(io::Error::from_raw_os_error(libc::EEXIST));
+        }
+        self.files.borrow_mut().insert(path.to_owned(), file);
+        Ok(())
+    }
+}
+
+impl Disk for ScratchDisk {
     type File = LocalFile;
     type Lock = ();
 
     async fn open(&self, path: &Path, mode: OpenMode) -> Result<LocalFile> {
-        let mut options = std::fs::File::options();
-        options.read(true).write(mode != OpenMode::Read).create_new(mode == OpenMode::Create);
-        let file = call("open", path, options.open(path))?;
-        Ok(LocalFile { file: Rc::new(file), path: path.to_owned() })
+        if mode == OpenMode::Create {
+            let file =
+                call("create a temporary file in", &self.dir, tempfile::tempfile_in(&self.dir))?;
+            call("create", path, self.add(path, Rc::new(file)))?;
+        }
+        Ok(LocalFile { file: call("open", path, self.get(path))?, path: path.to_owned() })
     }
 
     async fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        call("rename", from, std::fs::rename(from, to))
+        let file = call("rename", from, self.take(from))?;
+        self.files.borrow_mut().insert(to.to_owned(), file);
+        Ok(())
     }
 
     async fn link(&self, from: &Path, to: &Path) -> Result<()> {
-        call("link", from, std::fs::hard_link(from, to))
+        call("link", from, self.get(from).and_then(|file| self.add(to, file)))
     }
 
     async fn remove(&self, path: &Path) -> Result<()> {
-        call("remove", path, std::fs::remove_file(path))
+        call("remove", path, self.take(path).map(drop))
     }
 
-    async fn create_dir(&self, path: &Path) -> Result<()> {
-        call("create", path, std::fs::create_dir_all(path))
+    /// Every directory exists.
+    async fn create_dir(&self, _: &Path) -> Result<()> {
+        Ok(())
     }
 
     async fn list(&self, dir: &Path) -> Result<Vec<String>> {
-        let text = |path: &Path| Some(path.file_name()?.to_str()?.to_owned());
-        let mut names = Vec::new();
-        for entry in call("list", dir, std::fs::read_dir(dir))? {
-            let path = call("list", dir, entry)?.path();
-            names.extend(path.is_file().then(|| text(&path)).flatten());
-        }
-        names.sort_unstable();
-        Ok(names)
+        let files = self.files.borrow();
+        let paths = files.keys().filter(|path| path.parent() == Some(dir));
+        Ok(paths.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect())
     }
 
     async fn sync_dir(&self, _: &Path) -> Result<()> {

@@ -68,8 +68,7 @@ pub(super) fn groups_of(namespaces: impl Iterator<Item = NamespaceId>) -> Vec<To
 }
 
 impl Sources {
-    /// Prepares the shards and sorts the journals. `dir` is for temporary files, none of which has a name
-    /// when this returns.
+    /// Prepares the shards and sorts the journals. `dir` is for temporary files, none of which has a name.
     pub(super) async fn open(
         target: &Target,
         plan: &Plan,
@@ -87,19 +86,20 @@ impl Sources {
         if let Some(interval) = &plan.backup.interval {
             parts.retain(|(node, shard, _), _| !interval.missing_shards.contains(*node, *shard));
         }
-        let own_dir = tempfile::Builder::new().prefix("annulus-restore-").tempdir_in(dir);
-        let own_dir = own_dir.map_err(|error| {
-            BackupError::Usage(format!("cannot create a temporary directory: {error}"))
-        })?;
+        let spool = Arc::new(Spool::create(dir).map_err(|error| {
+            BackupError::Usage(format!(
+                "cannot create a temporary file in {}: {error}",
+                dir.display()
+            ))
+        })?);
         let reader = RangeReader::new(target.clone(), CACHE_SIZE);
-        let spool = Arc::new(Spool::create(dir).map_err(write_error)?);
         let groups = groups_of(plan.namespaces.iter().map(|(it, _)| NamespaceId(it.id)));
         let preparation = &Preparation {
             target,
             backup: &plan.backup,
             moment,
             groups: &Vec::from_iter(groups.into_iter().map(|group| share.of(group))),
-            dir: own_dir.path(),
+            dir,
             reader: &reader,
             spool: &spool,
         };
@@ -120,7 +120,6 @@ impl Sources {
             }
         }
         drop(prepared);
-        drop(own_dir);
         if let Some(damage) = last_damage.filter(|_| shards.is_empty()) {
             return Err(damage);
         }

@@ -1,14 +1,13 @@
 //! A shard of a backup, reduced to what a restore needs to read its records.
 //!
-//! The engine replays the shard's manifest and log in a temporary directory, without the tables. That
-//! yields the state of each partition, and the records that are only in the log. The directory is then
-//! removed.
+//! The engine replays the shard's manifest and log in anonymous temporary files, without the tables. That
+//! yields the state of each partition, and the records that are only in the log.
 //!
 //! Invariant: a prepared shard holds no descriptor, filter, index or record in memory. Nothing in the
 //! target changes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use annulus_engine::Error;
@@ -30,7 +29,7 @@ use annulus_engine::tables::{EditMetadata, Layout, Manifest, Owner, TableSetEdit
 use futures_util::{StreamExt as _, stream};
 
 use super::holes::{Hole, Page, Partition, is_of_replica};
-use super::local::{HostRuntime, LocalDisk, call};
+use super::local::{HostRuntime, ScratchDisk};
 use super::manifest::{Backup, StoredFile, StoredShard, load_file};
 use super::ranges::{Object, RangeReader};
 use super::sorter::{Run, RunWriter};
@@ -40,10 +39,12 @@ use super::table_check::table_identity;
 use super::target::Target;
 use super::{BackupError, Result};
 
-/// Memory for the writes that follow a shard's tables; more is written to the directory.
+/// Memory for the writes that follow a shard's tables; more is written to temporary files.
 const MEMTABLE_SIZE: usize = 16 << 20;
 /// Indexes of one shard that are fetched at once.
 const INDEXES_MAX: usize = 8;
+/// The directory of the shard on its [`ScratchDisk`].
+const SHARD_DIR: &str = "snapshot";
 const RECOVER_ADVICE: &str = "recover that file, or choose another backup with `--backup NAME`; \
      `annulus backup list` shows them";
 
@@ -97,14 +98,21 @@ impl Preparation<'_> {
             }
             _ => BackupError::Failed(format!("{name}: {error}")),
         };
-        let dir = tempfile::tempdir_in(self.dir).map_err(write_error)?;
+        let (disk, dir) = (ScratchDisk::new(self.dir), Path::new(SHARD_DIR));
         // An identity is created only in an empty directory.
-        Identity::create(&LocalDisk, dir.path(), &identity).await.map_err(failed)?;
-        let dirs = self.download(parts, dir.path()).await?;
-        if dirs.len() > 1 {
-            join_logs(&identity, &dirs).await.map_err(failed)?;
+        Identity::create(&disk, dir, &identity).await.map_err(failed)?;
+        self.download(parts[0], &disk).await?;
+        if parts.len() > 1 {
+            let mut joined = JoinedLog::start(&disk, &identity).await.map_err(failed)?;
+            // One tail at a time, because there can be more tails than descriptors.
+            for part in &parts[1..] {
+                let tail = ScratchDisk::new(self.dir);
+                self.download(part, &tail).await?;
+                joined.append(&tail, Part::Tail).await.map_err(failed)?;
+            }
+            joined.finish(&disk).await.map_err(failed)?;
         }
-        let layout = take_tables(dir.path(), &identity).await.map_err(failed)?;
+        let layout = take_tables(&disk, &identity).await.map_err(failed)?;
         let options = Options {
             log: LogOptions { segment_size: 64 << 10, ..LogOptions::default() },
             memtable_size: MEMTABLE_SIZE,
@@ -114,8 +122,7 @@ impl Preparation<'_> {
             replicated: true,
             ..Options::default()
         };
-        let opening =
-            Shard::open_at(LocalDisk, HostRuntime, dir.path(), &identity, options, self.moment);
+        let opening = Shard::open_at(disk, HostRuntime, dir, &identity, options, self.moment);
         let replayed = opening.await.map_err(failed)?;
         let prepared = self.reduce(&replayed, &layout, parts).await;
         // Its files are temporary.
@@ -123,29 +130,21 @@ impl Preparation<'_> {
         prepared
     }
 
-    /// Copies the manifests and logs. Returns the directory of each part; the first one is `dir`.
-    async fn download(&self, parts: &[&StoredShard], dir: &Path) -> Result<Vec<PathBuf>> {
-        std::fs::create_dir_all(dir.join(TABLE_DIR)).map_err(write_error)?;
-        let mut dirs = Vec::new();
-        for (number, part) in parts.iter().enumerate() {
-            let own =
-                if number == 0 { dir.to_owned() } else { dir.join(format!("later-{number}")) };
-            std::fs::create_dir_all(own.join(LOG_DIR)).map_err(write_error)?;
-            for file in part.files.iter().filter(|file| !file.is_table() && !file.is_journal()) {
-                let bytes = load_file(self.target, file).await.map_err(|error| match error {
-                    BackupError::Negative(_) => error.with_advice(RECOVER_ADVICE),
-                    error => error,
-                })?;
-                std::fs::write(own.join(&file.name), bytes).map_err(write_error)?;
-            }
-            dirs.push(own);
+    /// Copies the manifest and the log.
+    async fn download(&self, part: &StoredShard, disk: &ScratchDisk) -> Result<()> {
+        for file in part.files.iter().filter(|file| !file.is_table() && !file.is_journal()) {
+            let bytes = load_file(self.target, file).await.map_err(|error| match error {
+                BackupError::Negative(_) => error.with_advice(RECOVER_ADVICE),
+                error => error,
+            })?;
+            disk.write(&Path::new(SHARD_DIR).join(&file.name), &bytes).map_err(write_error)?;
         }
-        Ok(dirs)
+        Ok(())
     }
 
     async fn reduce(
         &self,
-        replayed: &Shard<LocalDisk, HostRuntime>,
+        replayed: &Shard<ScratchDisk, HostRuntime>,
         layout: &Layout,
         parts: &[&StoredShard],
     ) -> Result<SourceShard> {
@@ -205,7 +204,7 @@ impl Preparation<'_> {
     /// Writes the records of the log to the spool, and adds their partitions to `held`.
     async fn spool_log(
         &self,
-        replayed: &Shard<LocalDisk, HostRuntime>,
+        replayed: &Shard<ScratchDisk, HostRuntime>,
         held: &mut BTreeSet<u32>,
     ) -> Result<Run> {
         let (mut writer, mut written) = (RunWriter::new(Arc::clone(self.spool)), Ok(()));
@@ -283,9 +282,10 @@ pub(super) fn tables_of(
     (tables, holes)
 }
 
-/// Removes all tables from the manifest in `dir`. Returns the layout that it had.
-async fn take_tables(dir: &Path, identity: &Identity) -> annulus_engine::Result<Layout> {
-    let (mut manifest, layout) = Manifest::open(LocalDisk, dir, Owner::of(identity)).await?;
+/// Removes all tables from the manifest. Returns the layout that it had.
+async fn take_tables(disk: &ScratchDisk, identity: &Identity) -> annulus_engine::Result<Layout> {
+    let (mut manifest, layout) =
+        Manifest::open(disk.clone(), Path::new(SHARD_DIR), Owner::of(identity)).await?;
     let edit = TableSetEdit {
         removed: layout.entries().map(|entry| entry.id()).collect(),
         facts: EditMetadata { lost: Some(Vec::new()), ..EditMetadata::default() },
@@ -295,45 +295,57 @@ async fn take_tables(dir: &Path, identity: &Identity) -> annulus_engine::Result<
     Ok(layout)
 }
 
-/// Replaces the log of the first directory by one with the records of all, which may overlap.
-async fn join_logs(identity: &Identity, dirs: &[PathBuf]) -> annulus_engine::Result<()> {
-    let disk = &LocalDisk;
-    let (own, joined) = (&dirs[0], dirs[0].join("joined"));
-    let log_identity = log_identity(identity);
-    let mut layouts = Vec::new();
-    for dir in dirs {
-        let names = disk.list(dir).await?;
-        let id = names.iter().filter_map(|name| parse_manifest_name(name)).max();
-        let id = id.ok_or_else(|| Error::corrupt(dir, 0, "the manifest is missing"))?;
-        let path = dir.join(manifest_name(id));
-        let file = disk.open(&path, OpenMode::Read).await?;
-        layouts.push(replay_file(&file, &path, Owner::of(identity), id).await?.layout);
+/// Where a log comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Part {
+    Snapshot,
+    Tail,
+}
+
+/// One log with the records of a snapshot and of its tails, which may overlap.
+struct JoinedLog<'a> {
+    identity: &'a Identity,
+    log: CommitLog<ScratchDisk, HostRuntime>,
+    splits: u32,
+}
+
+impl<'a> JoinedLog<'a> {
+    const DIR: &'static str = "joined";
+
+    /// Begins with the log of the snapshot on `disk`.
+    async fn start(disk: &ScratchDisk, identity: &'a Identity) -> annulus_engine::Result<Self> {
+        let layout = read_layout(disk, identity).await?;
+        let options = LogOptions {
+            segment_size: 16 << 20,
+            durability: Durability::Periodic { window_ms: 1000 },
+            pending_size_max: 64 << 20,
+            ..LogOptions::default()
+        };
+        let end = ReplayEnd::fresh(log_identity(identity), layout.released.next());
+        let sink = Box::new(|_: Lsn, _: &ReplayItem<'_>| {});
+        let log = CommitLog::start(disk.clone(), HostRuntime, Self::DIR.into(), options, end, sink)
+            .await?;
+        let mut joined = JoinedLog { identity, log, splits: layout.splits };
+        joined.append(disk, Part::Snapshot).await?;
+        Ok(joined)
     }
-    let options = LogOptions {
-        segment_size: 16 << 20,
-        durability: Durability::Periodic { window_ms: 1000 },
-        pending_size_max: 64 << 20,
-        ..LogOptions::default()
-    };
-    let end = ReplayEnd::fresh(log_identity, layouts[0].released.next());
-    let sink = Box::new(|_: Lsn, _: &ReplayItem<'_>| {});
-    let log = CommitLog::start(LocalDisk, HostRuntime, joined.clone(), options, end, sink).await?;
-    let mut splits = layouts[0].splits;
-    for (dir, layout) in dirs.iter().zip(&layouts) {
+
+    async fn append(&mut self, disk: &ScratchDisk, part: Part) -> annulus_engine::Result<()> {
+        let (layout, log) = (read_layout(disk, self.identity).await?, &self.log);
         let (mut failed, mut splits_here) = (None, layout.splits);
         let mut visit = |_: Lsn, item: ReplayItem<'_>| {
             let appended = match item {
                 ReplayItem::Record(record) => log.append(&record).map(drop),
                 ReplayItem::Control(Control::Ceiling { .. } | Control::Close) => Ok(()),
                 // The records may have moved to a node that had no tail yet.
-                ReplayItem::Control(Control::DropPartition { .. }) if dir != own => Ok(()),
+                ReplayItem::Control(Control::DropPartition { .. }) if part == Part::Tail => Ok(()),
                 ReplayItem::Control(Control::Split) => {
                     splits_here += 1;
                     // Where tails overlap both have it.
-                    if splits_here <= splits {
+                    if splits_here <= self.splits {
                         return;
                     }
-                    splits = splits_here;
+                    self.splits = splits_here;
                     log.append_control(Control::Split).map(drop)
                 }
                 ReplayItem::Control(control) => log.append_control(control).map(drop),
@@ -345,15 +357,25 @@ async fn join_logs(identity: &Identity, dirs: &[PathBuf]) -> annulus_engine::Res
             let wait = async move { log.wait_durable(log.appended()).await };
             is_behind.then(|| Box::pin(wait) as Relief)
         };
+        let (dir, identity) = (Path::new(SHARD_DIR).join(LOG_DIR), log_identity(self.identity));
         let (from, refuse) = (layout.released.next(), OnDamage::Refuse);
-        replay_with(disk, &dir.join(LOG_DIR), log_identity, from, refuse, &mut visit, &mut relief)
-            .await?;
-        if let Some(error) = failed {
-            return Err(error);
-        }
+        replay_with(disk, &dir, identity, from, refuse, &mut visit, &mut relief).await?;
+        failed.map_or(Ok(()), Err)
     }
-    log.close().await?;
-    let log_dir = own.join(LOG_DIR);
-    call("remove", &log_dir, std::fs::remove_dir_all(&log_dir))?;
-    call("rename", &joined, std::fs::rename(&joined, &log_dir))
+
+    /// Replaces the log of the snapshot on `disk`.
+    async fn finish(self, disk: &ScratchDisk) -> annulus_engine::Result<()> {
+        self.log.close().await?;
+        disk.replace_dir(Path::new(Self::DIR), &Path::new(SHARD_DIR).join(LOG_DIR));
+        Ok(())
+    }
+}
+
+async fn read_layout(disk: &ScratchDisk, identity: &Identity) -> annulus_engine::Result<Layout> {
+    let dir = Path::new(SHARD_DIR);
+    let id = disk.list(dir).await?.iter().filter_map(|name| parse_manifest_name(name)).max();
+    let id = id.ok_or_else(|| Error::corrupt(dir, 0, "the manifest is missing"))?;
+    let path = dir.join(manifest_name(id));
+    let file = disk.open(&path, OpenMode::Read).await?;
+    Ok(replay_file(&file, &path, Owner::of(identity), id).await?.layout)
 }

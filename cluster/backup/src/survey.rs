@@ -109,10 +109,9 @@ impl Survey {
         shards: Vec<(&StoredShard, Vec<Hole>)>,
         reader: &Arc<RangeReader>,
     ) -> Result<()> {
-        let scratch = tempfile::Builder::new().prefix("annulus-restore-").tempdir();
-        let spool = scratch.and_then(|dir| Ok((Arc::new(Spool::create(dir.path())?), dir)));
-        let (spool, dir) = match spool.map_err(write_error) {
-            Ok(created) => created,
+        let dir = &std::env::temp_dir();
+        let spool = &match Spool::create(dir).map_err(write_error) {
+            Ok(spool) => Arc::new(spool),
             Err(error) => {
                 tracing::warn!(%error, "cannot check whether other replicas have the damaged records");
                 self.flaws.pages.extend(shards.into_iter().map(|(shard, mut holes)| {
@@ -124,7 +123,6 @@ impl Survey {
         };
         let holes = shards.iter().flat_map(|(_, holes)| holes);
         let groups = &partitions_of(holes, backup.partition_bits);
-        let (dir, spool) = (dir.path(), &spool);
         let moment =
             if backup.interval.is_some() { Timestamp::MAX } else { Timestamp(backup.moment) };
         let preparation = &Preparation { target, backup, moment, groups, dir, reader, spool };

@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use annulus_engine::disk::{Disk as _, OpenMode};
+use annulus_engine::disk::{Disk as _, File as _, OpenMode};
 use annulus_engine::identity::Identity;
 use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{
@@ -18,7 +18,7 @@ use flate2::write::GzEncoder;
 
 use super::*;
 use crate::history::StoredNamespace;
-use crate::local::LocalDisk;
+use crate::local::{BytesFile, ScratchDisk};
 use crate::manifest::Backup;
 use crate::merger::Merger;
 use crate::testing::{open_target, run};
@@ -69,10 +69,10 @@ impl Builder {
     /// Adds a node with one shard. Its tables get the IDs from 1, and `edit` applies after them.
     async fn add_node(&mut self, tables: &[(Level, Vec<Write>)], edit: &TableSetEdit) {
         let node = u32::try_from(self.backup.shards.len()).unwrap() + 1;
-        let scratch = tempfile::tempdir_in(self.dir.path()).unwrap();
+        let (disk, dir) = (ScratchDisk::new(self.dir.path()), Path::new("shard"));
         let mut added = Vec::new();
         for (id, (level, writes)) in (1..).map(TableId).zip(tables) {
-            let summary = write_table(&scratch.path().join(id.file_name()), id, writes).await;
+            let summary = write_table(&disk, &dir.join(id.file_name()), id, writes).await;
             added.push(AddedTable { level: *level, summary });
         }
         let layout = Layout::default().apply(&TableSetEdit { added, ..TableSetEdit::default() });
@@ -86,10 +86,11 @@ impl Builder {
             created: WallMicros(0),
         });
         let layout = layout.unwrap().apply(edit).unwrap();
-        Manifest::create(LocalDisk, scratch.path(), owner, &layout).await.unwrap();
+        Manifest::create(disk.clone(), dir, owner, &layout).await.unwrap();
         let mut files = Vec::new();
-        for name in LocalDisk.list(scratch.path()).await.unwrap() {
-            let mut bytes = std::fs::read(scratch.path().join(&name)).unwrap();
+        for name in disk.list(dir).await.unwrap() {
+            let file = disk.open(&dir.join(&name), OpenMode::Read).await.unwrap();
+            let mut bytes = file.read_at(0, usize::MAX).await.unwrap().to_vec();
             let (size, crc32c) = (bytes.len() as u64, crc32c::crc32c(&bytes));
             let (name, object) = if name.ends_with(".sst") {
                 (format!("table/{name}"), format!("{node}/{name}"))
@@ -129,8 +130,13 @@ impl Builder {
     }
 }
 
-async fn write_table(path: &Path, id: TableId, writes: &[Write]) -> TableSummary {
-    let file = LocalDisk.open(path, OpenMode::Create).await.unwrap();
+async fn write_table(
+    disk: &ScratchDisk,
+    path: &Path,
+    id: TableId,
+    writes: &[Write],
+) -> TableSummary {
+    let file = disk.open(path, OpenMode::Create).await.unwrap();
     let identity = TableIdentity { id, salt: file_salt(1, 0, id), path: path.to_owned() };
     let options = TableOptions { partition_bits: BITS, ..TableOptions::default() };
     let (mut writer, mut rng) = (TableWriter::new(file, identity, options), Rng::new(id.0));
@@ -269,7 +275,7 @@ fn damage_loses_only_what_cannot_be_read() {
         let intact = std::fs::read(&path).unwrap();
         let identity =
             TableIdentity { id: TableId(1), salt: file_salt(1, 0, TableId(1)), path: path.clone() };
-        let file = LocalDisk.open(&path, OpenMode::Read).await.unwrap();
+        let file = BytesFile(intact.as_slice().into());
         let index_at =
             usize::try_from(read_footer(&file, &identity).await.unwrap().index_offset()).unwrap();
         let (block, index, footer) = (50_000, index_at + 40, intact.len() - 9);

@@ -321,6 +321,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Ns(arguments) => namespace::run(arguments),
         Command::User(arguments) => user::run(arguments),
         Command::Login(arguments) => login::run(arguments),
+        Command::Logout => login::logout(),
         Command::Invite(arguments) => user::invite(&arguments),
         Command::Cert(arguments) => cert::run(arguments),
         Command::Ring(arguments) => admin::ring(arguments),

@@ -225,6 +225,11 @@ pub enum Command {
         and by `annulus serve --join`. Without either login, commands log in as `operator` if \
         ANNULUS_CLUSTER_SECRET_FILE is set.")]
     Login(LoginArguments),
+    /// Delete the saved login.
+    #[command(after_help = "Example:\n  \
+        annulus logout\n\n\
+        The login itself stays valid. To end it, use `annulus user rotate` or `annulus user drop`.")]
+    Logout,
     /// Print an invitation that lets a new node join.
     #[command(after_help = "Examples:\n  \
         annulus invite > invitation\n  \

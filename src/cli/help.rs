@@ -42,7 +42,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
             "finalize",
         ],
     ),
-    ("Control access", &["user", "login", "cert"]),
+    ("Control access", &["user", "login", "logout", "cert"]),
     ("Back up and restore", &["backup", "restore", "snapshot"]),
     ("Tools", &["inspect", "conformance", "completions", "extras"]),
 ];

@@ -1,4 +1,4 @@
-//! `annulus login`: keeps a login for later commands, and makes that of the operator.
+//! `annulus login` and `logout`: keep a login for later commands, and make that of the operator.
 //!
 //! Invariant: a login comes from standard input, the environment or a file that only its owner can read, never from
 //! an argument, which every user of the host can see. A kept login is used for its own addresses only.
@@ -78,6 +78,21 @@ pub(super) fn run(arguments: LoginArguments) -> Outcome {
             "this replaces the saved login for {}; to use several clusters, set {VARIABLE}",
             addresses.join(", ")
         ));
+    }
+    Ok(Exit::Success)
+}
+
+pub(super) fn logout() -> Outcome {
+    match login_path().map(|path| (std::fs::remove_file(&path), path)) {
+        Some((Ok(()), _)) => print_notice("logged out"),
+        Some((Err(error), path)) if error.kind() != std::io::ErrorKind::NotFound => {
+            return Err(Failure::usage(format!("cannot delete {}: {error}", path.display())));
+        }
+        _ => print_notice("no login is saved"),
+    }
+    let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    if let Some(name) = [VARIABLE, cluster_secret::VARIABLE].into_iter().find(is_set) {
+        print_error(&format!("{name} is set, so commands still log in with it"));
     }
     Ok(Exit::Success)
 }
@@ -209,7 +224,11 @@ pub(crate) fn of(addresses: &[String]) -> Result<Option<Login>, Failure> {
     let file = std::env::var_os(cluster_secret::VARIABLE).filter(|file| !file.is_empty());
     let login = match (saved()?.filter(|it| is_for(it, addresses)), file) {
         (None, Some(file)) => Some(operator_of_file(Path::new(&file))?),
-        (saved, _) => saved,
+        (Some(saved), Some(file)) => {
+            warn_of_override(&saved, Path::new(&file));
+            Some(saved)
+        }
+        (saved, None) => saved,
     };
     // The variable is empty after a failed `$(cat FILE)`, and the other login may have more permissions.
     if let Some(login) = login.as_ref().filter(|_| std::env::var_os(VARIABLE).is_some()) {
@@ -218,6 +237,20 @@ pub(crate) fn of(addresses: &[String]) -> Result<Option<Login>, Failure> {
         WARNED.call_once(|| print_error(&warning));
     }
     Ok(login)
+}
+
+/// Warns once if the saved login differs from that of the secret file, as it does after a rotation.
+fn warn_of_override(saved: &Login, file: &Path) {
+    static CHECKED: Once = Once::new();
+    CHECKED.call_once(|| {
+        if operator_of_file(file).is_ok_and(|it| it.name != saved.name || it.secret != saved.secret) {
+            print_error(&format!(
+                "warning: the saved login of `{}` overrides {}; to use that file, run `annulus logout`",
+                saved.name,
+                cluster_secret::VARIABLE
+            ));
+        }
+    });
 }
 
 fn saved() -> Result<Option<Login>, Failure> {

@@ -66,6 +66,8 @@ def check_node(program, dir):
         assert ">orders<" in page and ">default<" in page and "uptime" in page
         assert 'id="health">The cluster is healthy<' in page and 'id="attention"></ul>' in page
         assert "<img" not in page and "Not available" not in page.split("<script>")[0]
+        notes = [re.search(f'id="{name}-note"[^>]*>([^<]*)<', page)[1] for name in ("hot", "slow")]
+        assert notes[0].startswith("No key has") and notes[1].startswith("Too few"), f"after one put: {notes}"
         row = json.load(urllib.request.urlopen(f"{url}/cluster"))["status"]["nodes"][0]
         assert row["bytes"] < 1 << 20 and 0 <= row["cpu_percent"] <= 100, row
         return urllib.request.urlopen(url).read()
@@ -97,6 +99,8 @@ def large_cluster():
              "disk_free_bytes": 1 << 40, "disk_total_bytes": 1 << 41, "uptime_seconds": 90000, "namespaces": spaces}
     samples = [[1700000000 + 10 * at, latency] for at in range(360)]
     return {"/cluster": {"node": 1, "ready": "ready", "health": health, "attention": attention, "status": status},
+            "/slow": {"requests": [], "not_reporting": [],
+                      "verdict": {"requests": 100, "summary": "It is the disk.", "advice": "Run `iostat`."}},
             "/stats": stats, "/hot": {"keys": keys, "partitions": [], "requests": 100.0},
             "/history": {"interval_seconds": 10, "samples": samples, "cluster": points}}
 
@@ -154,6 +158,7 @@ def check_large(page):
     assert (told["banner"], told["moved"], told["overflow"]) == ("degraded", "0.75", "false"), told
     assert "reads/s 719k" in told["text"] and int(told["times"]) >= 2, told
     assert "<i>key</i>\\u{a}" in told["text"] and "0xff00" in told["text"], told["text"]
+    assert "It is the disk. Run iostat." in told["text"], told["text"]
     assert told["heat"] == "false,true", "the heat map has requests of 10 us and none of 10 s"
     assert statistics.median(times) < DRAWN_MS_MAX, f"drawn in {times} ms"
     return times

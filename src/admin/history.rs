@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 use annulus_node::health::{HealthState, Traffic};
 use annulus_node::metrics::{Latency, NodeSnapshot};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use crate::{Source, TRAFFIC_INTERVAL, counters_of};
 
@@ -17,6 +18,9 @@ use crate::{Source, TRAFFIC_INTERVAL, counters_of};
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 /// Samples that are kept: an hour.
 const SAMPLES_MAX: usize = 360;
+/// How long the charts wait for a node that has started to connect to the others, and how often they check that.
+const CONNECTING_MAX: Duration = Duration::from_secs(10);
+const CONNECTING_PAUSE: Duration = Duration::from_millis(100);
 /// Points of the charts that are kept: an hour.
 const POINTS_MAX: usize = 720;
 
@@ -80,6 +84,11 @@ fn unix_seconds() -> u64 {
 
 /// Adds a point of the charts in each interval, for as long as the admin address is served.
 pub(super) async fn keep_traffic(source: Arc<dyn Source>, history: Arc<RwLock<History>>) {
+    // Until the node has connected, it takes every cluster for unavailable.
+    let deadline = Instant::now() + CONNECTING_MAX;
+    while source.ready().is_err() && Instant::now() < deadline {
+        tokio::time::sleep(CONNECTING_PAUSE).await;
+    }
     loop {
         if let Some(report) = source.health_report() {
             let mut history = history.write().unwrap_or_else(PoisonError::into_inner);

@@ -17,6 +17,8 @@ struct Fake {
     scope: Option<SeriesScope>,
     poisoned: u64,
     draining: bool,
+    /// So many checks find the node not ready, and its cluster unavailable.
+    connecting_checks: Option<AtomicU32>,
 }
 
 impl Source for Fake {
@@ -50,7 +52,28 @@ impl Source for Fake {
         self.scope.unwrap_or(SeriesScope::Shard)
     }
 
+    fn health_report(&self) -> Option<HealthReport> {
+        let is_connecting = self.connecting_checks.as_ref()?.load(Ordering::Relaxed) > 0;
+        let state = if is_connecting { "unavailable" } else { "healthy" };
+        let health =
+            json!({ "state": state, "metadata_quorum": true, "namespaces": [], "reasons": [] });
+        let health = serde_json::from_value(health).unwrap();
+        Some(HealthReport::new(
+            health,
+            Default::default(),
+            None,
+            Default::default(),
+            Default::default(),
+        ))
+    }
+
     fn ready(&self) -> Result<(), String> {
+        let count_down = |it: &AtomicU32| {
+            it.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+        };
+        if self.connecting_checks.as_ref().is_some_and(count_down) {
+            return Err("connecting".into());
+        }
         if self.draining { Err("draining".into()) } else { Ok(()) }
     }
 }
@@ -208,4 +231,17 @@ fn dropping_the_server_frees_the_port() {
     let address = admin.address();
     drop(admin);
     TcpListener::bind(address).unwrap();
+}
+
+#[test]
+fn charts_begin_when_the_node_has_connected() {
+    let (admin, _) = start(Fake { connecting_checks: Some(AtomicU32::new(3)), ..Fake::default() });
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        let history = get(&admin, "/history");
+        assert!(!history.contains("unavailable") && Instant::now() < deadline, "{history}");
+        if history.contains("healthy") {
+            break;
+        }
+    }
 }

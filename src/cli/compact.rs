@@ -23,6 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const CHECKS_PER_LINE: u64 = 20;
 /// A node has failed after this many consecutive requests without a reply.
 const SILENCES_MAX: u32 = 20;
+const NODE_DOWN: &str = "the node is down; run the command again when it is back";
 
 /// One node's compaction.
 struct Job {
@@ -44,14 +45,15 @@ impl Job {
     }
 
     fn send(&mut self, command: &AdminRequest, login: Option<&Login>) -> Result<(), Failure> {
-        let down = || Failure::negative("the node is down; run the command again when it is back");
+        let down = || Failure::negative(NODE_DOWN);
         let client = match self.client.take() {
             Some(client) => client,
             None => {
-                connect_as(self.server.as_ref().ok_or_else(down)?, TIMEOUT_LONG, login.cloned())?
+                let server = self.server.as_ref().ok_or_else(down)?;
+                connect_as(server, TIMEOUT_LONG, login.cloned()).map_err(without_start_advice)?
             }
         };
-        let reply: CompactReply = command_by(&client, command)?;
+        let reply: CompactReply = command_by(&client, command).map_err(without_start_advice)?;
         if reply.node != self.reply.node {
             return Err(Failure::negative(format!("its address leads to node {}", reply.node)));
         }
@@ -70,6 +72,16 @@ impl Job {
 
     fn fail(&mut self, failure: &Failure) {
         (self.reply.running, self.reply.error) = (false, Some(failure.message.clone()));
+    }
+}
+
+/// The usual advice for a closed port is meant for a user who has no node yet.
+fn without_start_advice(failure: Failure) -> Failure {
+    match failure.cause {
+        Cause::Unreachable { has_closed_port: true, .. } => {
+            Failure { message: NODE_DOWN.to_owned(), ..failure }
+        }
+        _ => failure,
     }
 }
 
@@ -176,5 +188,26 @@ fn print(output: &mut Output, replies: &[CompactReply], freed_bytes: u64) -> std
             "snapshots or running backups keep {} of removed tables; see `annulus snapshot list`",
             Size(kept).rounded()
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::cli::arguments::{Arguments, Command};
+
+    #[test]
+    fn node_that_dies_during_a_compaction_is_reported_as_down() {
+        let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let Command::Compact(arguments) = Arguments::parse_from(["annulus", "compact"]).command
+        else {
+            panic!("another command");
+        };
+        let node = NodeRow { address: Some(closed.to_string()), ..NodeRow::default() };
+        let mut job = Job { silences: SILENCES_MAX - 1, ..Job::new(&node, &arguments.server) };
+        job.check(None);
+        assert_eq!(job.reply.error.as_deref(), Some(NODE_DOWN));
     }
 }

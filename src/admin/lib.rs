@@ -11,6 +11,7 @@
 //! Hidden items serve only the workspace, and are not offered to programs.
 
 mod access;
+mod attention;
 mod collect;
 mod history;
 mod hosts;
@@ -36,6 +37,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
+#[doc(hidden)]
+pub use crate::attention::attention;
 #[doc(hidden)]
 pub use crate::collect::counters_of;
 pub use crate::collect::{COLLECT_INTERVAL, COLLECT_TIMEOUT};

@@ -22,6 +22,7 @@ use serde_json::json;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
+use crate::attention::attention;
 use crate::collect::COLLECT_TIMEOUT;
 use crate::shared::Shared;
 use crate::source::Source;
@@ -115,7 +116,9 @@ async fn cluster(State(shared): State<Shared>) -> Result<impl IntoResponse, Stat
     let attention: Vec<Attention> = node
         .attention()
         .into_iter()
-        .chain(status.iter().flat_map(ClusterStatus::attention))
+        .chain(
+            status.iter().flat_map(|it| attention(it, |name| shared.source.is_linearizable(name))),
+        )
         .collect();
     let health = status.as_ref().and_then(|status| status.health.clone());
     let health = health.or_else(|| Some(shared.source.health_report()?.cluster));

@@ -106,6 +106,12 @@ pub trait Source: Send + Sync + 'static {
     #[doc(hidden)]
     fn request_slow_log(&self, _reply: oneshot::Sender<(Status, Vec<u8>)>) {}
 
+    /// Whether the namespace exists and is linearizable.
+    #[doc(hidden)]
+    fn is_linearizable(&self, _namespace: &str) -> bool {
+        false
+    }
+
     /// Whether a client with this login, or without one, may see the keys of all namespaces.
     fn may_see_keys(&self, _login: Option<Credential<'_>>) -> bool {
         false

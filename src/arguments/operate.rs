@@ -14,6 +14,9 @@ pub struct CheckedStatusArguments {
     /// Exit with code 1 unless the cluster is in this state.
     #[arg(long, value_name = "STATE", value_enum, num_args = 0..=1, default_missing_value = "healthy")]
     pub check: Option<RequiredHealth>,
+    /// With --wait, also wait until every node that is down has returned or has been replaced.
+    #[arg(long, requires = "wait")]
+    pub all_up: bool,
     #[command(flatten)]
     pub status: StatusArguments,
 }

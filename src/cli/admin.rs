@@ -3,6 +3,7 @@
 //!
 //! Invariant: `--json` prints the node's document unchanged; the tables are made from it.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt;
@@ -13,8 +14,8 @@ use annulus_cluster::NodeId;
 use annulus_cluster::map::{MemberState, PLACEMENT_VERSION, Refused};
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_node::commands::{
-    AdminRequest, ClusterStatus, Named, NodeRow, NodeState, RepairQuery, RepairReply, Replica,
-    RingQuery, RingReport, SnapshotRow, check_snapshot_name,
+    AdminRequest, Attention, ClusterStatus, Named, NodeRow, NodeState, RepairQuery, RepairReply,
+    Replica, RingQuery, RingReport, SnapshotRow, check_snapshot_name,
 };
 use annulus_node::metadata::member_commands::{MemberArgs, Rebalanced, WeightArgs};
 use annulus_node::metadata::members::weight_of;
@@ -33,7 +34,7 @@ use crate::cli::data::{format_time, key};
 use crate::cli::output::{Output, Table, finish, format_micros, many, print_error, print_notice};
 use crate::cli::remote::{self, TIMEOUT_LONG, connect, failure};
 use crate::cli::wait::{
-    connected_status, limit_text, progress_text, wait_until, wait_until_complete,
+    Awaited, connected_status, limit_text, progress_text, wait_until, wait_until_complete,
 };
 use crate::cli::{Cause, Exit, Failure, Outcome, handover, health_check};
 
@@ -178,10 +179,29 @@ fn io_fallback_text(status: &ClusterStatus) -> impl Iterator<Item = String> {
     })
 }
 
+/// What needs an operator. Without the list of namespaces, the advice for nodes that are down is less exact.
+pub(super) fn attention(status: &ClusterStatus, server: &Server) -> Vec<Attention> {
+    let listed = LazyCell::new(|| {
+        remote::command::<Value>(server, &AdminRequest::NsList).unwrap_or_default()
+    });
+    annulus_admin::attention(status, |name| {
+        let mut rows = listed["namespaces"].as_array().into_iter().flatten();
+        rows.any(|row| row["name"] == name && row["mode"] == "linearizable")
+    })
+}
+
+/// The column `GOSSIP`. The failure detector needs some seconds to notice that a node is down.
+fn gossip_of(node: &NodeRow) -> Option<&str> {
+    node.gossip.as_deref().filter(|gossip| *gossip != "alive" || node.state() != NodeState::Down)
+}
+
 pub(super) fn status(arguments: CheckedStatusArguments) -> Outcome {
-    let CheckedStatusArguments { check, status: arguments } = arguments;
+    let CheckedStatusArguments { check, all_up, status: arguments } = arguments;
     if arguments.wait {
-        wait_until_complete(&arguments.server)?;
+        wait_until_complete(
+            &arguments.server,
+            if all_up { Awaited::All } else { Awaited::Running },
+        )?;
     }
     let reply = connected_status(&arguments.server)?;
     if arguments.server.json {
@@ -199,7 +219,7 @@ pub(super) fn status(arguments: CheckedStatusArguments) -> Outcome {
                 node.dc.clone(),
                 node.rack.clone(),
                 reply.state_of(node).to_owned(),
-                dash(node.gossip.as_ref()),
+                dash(gossip_of(node)),
                 node.weight.to_string(),
                 dash(node.shards),
                 node.partitions.to_string(),
@@ -244,8 +264,9 @@ pub(super) fn status(arguments: CheckedStatusArguments) -> Outcome {
         header.remove(column);
         rows.iter_mut().for_each(|row| drop(row.remove(column)));
     }
-    let attention =
-        reply.attention().into_iter().map(|found| format!("{}: {}", found.what, found.remedy));
+    let attention = attention(&reply, &arguments.server)
+        .into_iter()
+        .map(|found| format!("{}: {}", found.what, found.remedy));
     let health = reply.health.iter().map(ToString::to_string);
     let lines = health.chain(progress_text(&reply)).chain(limit_text(&reply)).chain(attention);
     let width =
@@ -432,7 +453,7 @@ pub(super) fn finalize(arguments: StatusArguments) -> Outcome {
     }
     print_notice("upgrade finalized; nodes can no longer be downgraded");
     if arguments.wait {
-        wait_until_complete(server).map_err(Failure::after_change)?;
+        wait_until_complete(server, Awaited::Running).map_err(Failure::after_change)?;
     }
     Ok(Exit::Success)
 }
@@ -452,7 +473,7 @@ pub(super) fn split(arguments: StatusArguments) -> Outcome {
     let reply: Changed = remote::command(&arguments.server, &AdminRequest::Split)?;
     warn_of_stalled_feeds(&arguments.server, None);
     if arguments.wait {
-        wait_until_complete(&arguments.server).map_err(Failure::after_change)?;
+        wait_until_complete(&arguments.server, Awaited::Running).map_err(Failure::after_change)?;
     }
     let printed = match arguments.server.json {
         true => print_json(&reply),

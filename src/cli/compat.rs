@@ -37,6 +37,16 @@ pub(super) fn cause_of(error: &Error) -> Cause {
     }
 }
 
+/// The address of the node, if the only node that was tried has closed the connection instead of greeting.
+pub(super) fn closing_node(error: &Error) -> Option<&str> {
+    let Error::Unreachable { what } = error else { return None };
+    let (address, reason) = what.split_once(": ")?;
+    let reason = reason.strip_suffix(
+        " (the node may be waiting to join, or unable to store metadata; check its log)",
+    )?;
+    (!reason.contains(": ")).then_some(address)
+}
+
 fn repeated_removal(message: &str) -> Option<Cause> {
     let node = NodeId(message.split(' ').nth(1)?.parse().ok()?);
     let is_refusal =

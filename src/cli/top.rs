@@ -13,7 +13,8 @@ use console::{Key, Term};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::cli::arguments::TopArguments;
+use crate::cli::admin::attention;
+use crate::cli::arguments::{Server, TopArguments};
 use crate::cli::nodes::Nodes;
 use crate::cli::output::{Output, Table, finish, format_micros, many};
 use crate::cli::remote::{failure, parse};
@@ -142,7 +143,7 @@ fn namespaces(sample: &ClusterSample) -> BTreeMap<String, [u64; 5]> {
 }
 
 impl<'a> Frame<'a> {
-    fn between(before: &ClusterSample, now: &'a ClusterSample) -> Frame<'a> {
+    fn between(before: &ClusterSample, now: &'a ClusterSample, server: &Server) -> Frame<'a> {
         let seconds = now.at.duration_since(before.at).as_secs_f64().max(0.001);
         let node = |row: &'a NodeRow| {
             let (old, new) = (before.stats.get(&row.id), now.stats.get(&row.id));
@@ -167,7 +168,7 @@ impl<'a> Frame<'a> {
             health: now.status.health.as_ref(),
             nodes: now.status.nodes.iter().map(node).collect(),
             namespaces,
-            attention: now.status.attention(),
+            attention: attention(&now.status, server),
         }
     }
 
@@ -225,8 +226,8 @@ impl<'a> Frame<'a> {
             let (copies, bytes) = (it.copies.to_string(), Size(it.bytes).rounded());
             vec![it.name.clone(), rate(it.reads), rate(it.writes), rate(it.errors), copies, bytes]
         });
-        let header = &["NAMESPACE", "READS/S", "WRITES/S", "ERRORS/S", "REPLICAS", "BYTES"];
-        let least = &["ERRORS/S", "REPLICAS"];
+        let header = &["NAMESPACE", "READS/S", "WRITES/S", "ERRORS/S", "RECORDS", "BYTES"];
+        let least = &["ERRORS/S", "RECORDS"];
         output.table_that_fits(&Table { header, rows: rows.collect(), least, wide: false })?;
         if let Some(moves) = progress_text(status) {
             writeln!(output, "\n{moves}")?;
@@ -270,7 +271,7 @@ pub(super) fn run(arguments: TopArguments) -> Outcome {
     loop {
         pause(interval);
         let now = sample(&mut nodes)?;
-        let frame = Frame::between(&before, &now);
+        let frame = Frame::between(&before, &now, &arguments.server);
         let mut output = Output::stdout();
         let printed = match arguments.server.json {
             true => output.json(&frame),

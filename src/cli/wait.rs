@@ -1,18 +1,19 @@
-//! Waits until a topology change is complete, with progress on a terminal.
+//! Waits until a topology change is complete, and shows the progress on stderr.
 //!
 //! Invariant: any node can report the status, so this continues if the queried node leaves.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
+use annulus_backup::nodes::name_nodes;
 use annulus_node::commands::{AdminRequest, ClusterStatus, MovesRow, NodeRow, NodeState};
 use annulus_node::health::{Fault, Faults};
 use annulus_node::units::Size;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::cli::arguments::Server;
-use crate::cli::output::print_error;
+use crate::cli::output::{print_error, print_to_stderr};
 use crate::cli::{Failure, remote};
 
 /// Interval of status requests. Each request queries every node, so only the first ones use the short interval.
@@ -25,6 +26,16 @@ const SILENCES_MAX: u32 = 20;
 const CONNECT_TIME: Duration = Duration::from_secs(5);
 /// The same for a command that is not meant to wait.
 const BRIEF_CONNECT_TIME: Duration = Duration::from_secs(1);
+/// Without a terminal, the progress is printed when it has changed, at most once in this time.
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The nodes that a wait covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Awaited {
+    /// Those that run, or start within [`CONNECT_TIME`].
+    Running,
+    All,
+}
 
 /// Progress of partition moves as text; none if none moves.
 pub(super) fn progress_text(status: &ClusterStatus) -> Option<String> {
@@ -36,6 +47,17 @@ pub(super) fn progress_text(status: &ClusterStatus) -> Option<String> {
         text
     } else {
         format!("{text}, waiting for {}", blockers.join(", "))
+    })
+}
+
+/// Why the cluster is not complete yet.
+fn waiting_text(status: &ClusterStatus) -> String {
+    progress_text(status).unwrap_or_else(|| {
+        let incomplete = Vec::from_iter(status.incomplete_nodes());
+        match [absent_nodes(status), incomplete].iter().find(|nodes| !nodes.is_empty()) {
+            Some(nodes) => format!("waiting for {}", name_nodes(nodes)),
+            None => "waiting for the cluster".to_owned(),
+        }
     })
 }
 
@@ -60,10 +82,14 @@ pub(super) fn limit_text(status: &ClusterStatus) -> Option<String> {
 /// Returns when no partition moves and no running node has incomplete replicas. If all nodes work, every replica must
 /// also have received the writes from before this call. Fails if only an operator can end the wait.
 #[expect(clippy::disallowed_methods, reason = "a tool that waits for a cluster, not a shard")]
-pub(super) fn wait_until_complete(server: &Server) -> Result<(), Failure> {
-    let (began, is_stuck) = (Instant::now(), Cell::new(false));
+pub(super) fn wait_until_complete(server: &Server, awaited: Awaited) -> Result<(), Failure> {
+    let (began, is_stuck, absent) = (Instant::now(), Cell::new(false), RefCell::new(Vec::new()));
     wait_until(server, |status| {
-        if status.nodes.iter().any(|row| may_be_connecting(row, began.elapsed())) {
+        absent.replace(absent_nodes(status));
+        // A node that was started just before this command still counts as down.
+        if !absent.borrow().is_empty()
+            && (awaited == Awaited::All || began.elapsed() < CONNECT_TIME)
+        {
             return false;
         }
         is_stuck.set(status.has_lost_majority());
@@ -72,6 +98,12 @@ pub(super) fn wait_until_complete(server: &Server) -> Result<(), Failure> {
                 && status.incomplete_nodes().is_empty()
                 && has_caught_up(status, began.elapsed()))
     })?;
+    if !absent.borrow().is_empty() {
+        print_error(&format!(
+            "warning: stopped waiting without a reply from {}; `annulus status --wait --all-up` waits for every node",
+            name_nodes(&absent.borrow())
+        ));
+    }
     match is_stuck.get() {
         true => Err(Failure::negative(
             "the replicas cannot become complete: some partitions have lost a majority of their replicas, so their \
@@ -96,16 +128,22 @@ pub(super) fn connected_status(server: &Server) -> Result<ClusterStatus, Failure
     }
 }
 
-/// The queried node learns the number of shards from its first link to a node, and keeps it.
+/// Whether a node has not replied although gossip does not suspect it. The queried node learns the number of shards from
+/// its first link to a node, and keeps it.
 fn awaits_first_link(row: &NodeRow, waited: Duration) -> bool {
-    waited < BRIEF_CONNECT_TIME && row.shards.is_none() && may_be_connecting(row, waited)
+    waited < BRIEF_CONNECT_TIME
+        && row.shards.is_none()
+        && row.gossip.as_deref() == Some("alive")
+        && is_absent(row)
 }
 
-/// Whether a node has not replied although gossip does not suspect it, so that its replicas cannot be judged yet.
-fn may_be_connecting(row: &NodeRow, waited: Duration) -> bool {
-    waited < CONNECT_TIME
-        && row.gossip.as_deref() == Some("alive")
-        && matches!(row.state(), NodeState::Down | NodeState::Starting | NodeState::Unreachable)
+/// Whether a node has not replied, so that its replicas cannot be judged.
+fn is_absent(row: &NodeRow) -> bool {
+    matches!(row.state(), NodeState::Down | NodeState::Starting | NodeState::Unreachable)
+}
+
+fn absent_nodes(status: &ClusterStatus) -> Vec<u32> {
+    status.nodes.iter().filter(|row| is_absent(row)).map(|row| row.id).collect()
 }
 
 /// Whether all replicas have the writes that are older than `age`. That is unknown while a node is down or impaired.
@@ -126,12 +164,14 @@ fn is_only_behind(status: &ClusterStatus) -> bool {
 }
 
 /// Returns when `is_done` holds for the status of the cluster.
+#[expect(clippy::disallowed_methods, reason = "a tool that waits for a cluster, not a shard")]
 pub(super) fn wait_until(
     server: &Server,
     is_done: impl Fn(&ClusterStatus) -> bool,
 ) -> Result<(), Failure> {
     let (mut server, bar) = (server.clone(), bar("{wide_bar} {pos}/{len} {msg}"));
     let (mut silences, mut checks, mut was_paused) = (0, 0u32, false);
+    let (mut printed, mut printed_at) = (String::new(), Instant::now());
     loop {
         match remote::command::<ClusterStatus>(&server, &AdminRequest::Status) {
             Ok(status) => {
@@ -139,11 +179,16 @@ pub(super) fn wait_until(
                 let moves = &status.moves;
                 bar.set_length((moves.partitions_moved + moves.partitions_left) as u64);
                 bar.set_position(moves.partitions_moved as u64);
-                bar.set_message(progress_text(&status).unwrap_or_default());
                 if is_done(&status) {
                     bar.finish_and_clear();
                     return Ok(());
                 }
+                let text = waiting_text(&status);
+                if bar.is_hidden() && text != printed && printed_at.elapsed() >= LINE_INTERVAL {
+                    print_to_stderr(&format!("{text}\n"));
+                    (printed, printed_at) = (text.clone(), Instant::now());
+                }
+                bar.set_message(text);
                 let is_paused = status.are_moves_paused() && moves.partitions_left > 0;
                 if is_paused && !was_paused {
                     bar.suspend(|| {
@@ -202,10 +247,8 @@ mod tests {
             });
             serde_json::from_value(row).unwrap()
         };
-        assert!(may_be_connecting(&row("down", "alive"), Duration::ZERO));
-        assert!(!may_be_connecting(&row("down", "alive"), CONNECT_TIME));
-        assert!(!may_be_connecting(&row("down", "down"), Duration::ZERO));
-        assert!(!may_be_connecting(&row("up", "alive"), Duration::ZERO));
+        assert!(!awaits_first_link(&row("down", "down"), Duration::ZERO));
+        assert!(!awaits_first_link(&row("up", "alive"), Duration::ZERO));
         assert!(awaits_first_link(&row("down", "alive"), Duration::ZERO));
         assert!(!awaits_first_link(&row("down", "alive"), BRIEF_CONNECT_TIME));
         let was_linked = NodeRow { shards: Some(1), ..row("down", "alive") };

@@ -644,6 +644,11 @@ impl Source for Node {
         self.monitor().report(self)
     }
 
+    fn is_linearizable(&self, namespace: &str) -> bool {
+        let linearizable = annulus_node::metadata::namespaces::Mode::Linearizable;
+        self.schema().by_name(namespace).is_some_and(|it| it.mode == linearizable)
+    }
+
     fn request_slow_log(&self, reply: oneshot::Sender<(Status, Vec<u8>)>) {
         self.send_to_shard(self.running_shard(), || ShardRequest::Command("slow", reply));
     }

@@ -350,7 +350,11 @@ impl Services {
         match command {
             Command::Status => {
                 let numbers = self.numbers().await;
-                let reply = StatusReply::of_one(&self.placement(identity), &numbers);
+                let mut reply = StatusReply::of_one(&self.placement(identity), &numbers);
+                // `status --wait` waits for the lag, and so until the node has opened all its ports.
+                if self.node.state() == State::Starting {
+                    reply.nodes[0].as_of_lag_ms = None;
+                }
                 let mut details = NodeDetails::default();
                 details.changes = CursorLag::of(&numbers);
                 details.commit = annulus_config::version::commit().map(str::to_owned);

@@ -3,7 +3,9 @@
 
 use std::ffi::CString;
 use std::fs;
+use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::thread;
 use std::time::Duration;
 
@@ -12,7 +14,7 @@ use annulus_backup::mounts::{Mount, mount_of};
 use crate::support::nodes::free_ports;
 use crate::support::schedule::release_slot;
 use crate::support::server::{
-    CommandOutput, Server, Setup, annulus, eventually, run_with_input, scratch,
+    CommandOutput, Server, Setup, annulus, eventually, plain_command, run_with_input, scratch,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -21,6 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 struct Named {
     setups: Vec<Setup>,
     secret: PathBuf,
+    first_address: String,
 }
 
 impl Named {
@@ -41,7 +44,7 @@ impl Named {
         let setups = vec![setup(0).with("shards", "1"), setup(1), setup(2).with("shards", "1")];
         // Most of each test is a wait for timers.
         release_slot();
-        Named { setups, secret }
+        Named { setups, secret, first_address: address(0, 0) }
     }
 
     fn init(&self, at: usize, more: &[&str]) -> CommandOutput {
@@ -109,6 +112,8 @@ fn named_cluster_is_created_only_on_request_also_after_losing_every_disk() {
     for _ in 0..2 {
         let nodes = named.start(&[0, 1, 2], || {
             named.await_log(0, "waiting for `annulus init`");
+            let early = annulus(["status", "--addr", &named.first_address]).expect_code(3).stderr;
+            assert!(early.contains("run `annulus init`") && !early.contains("reset"), "{early}");
             let refusal = named.init(1, &[]).expect_code(4).stderr;
             assert!(refusal.contains("first address in `join`"), "{refusal}");
             assert!(!named.setups[0].data_dir().join("shard-000").exists());
@@ -260,4 +265,68 @@ fn running_node_exits_when_its_directory_is_replaced() {
     assert!(node.stderr().contains("is now another directory"));
     exchange(&data, &hidden);
     assert_eq!(node.setup().start().cli(&["get", "k"]).expect_code(0).text(), "v");
+}
+
+#[test]
+#[ignore = "slow"]
+fn logout_ends_the_override_of_the_secret_file() {
+    let dir = scratch();
+    let named = Named::new(dir.path());
+    let nodes = named.start(&[0, 1, 2], || _ = named.init(0, &[]).expect_code(0));
+    let run = |line: &[&str], input: &str| {
+        let home = format!("XDG_CONFIG_HOME={}", dir.path().join("home").display());
+        let secret = format!("ANNULUS_CLUSTER_SECRET_FILE={}", named.secret.display());
+        let address = format!("ANNULUS_ADDR={}", named.first_address);
+        let program = crate::support::server::binary().to_str().unwrap();
+        run_with_input(
+            Path::new("env"),
+            [&[&home, &secret, &address, program], line].concat(),
+            input.as_bytes(),
+        )
+    };
+    let _ =
+        run(&["login", "--cluster-secret-file", named.secret.to_str().unwrap()], "").expect_code(0);
+    assert_eq!(run(&["user", "list"], "").expect_code(0).stderr, "", "both logins are the same");
+
+    let login = named.succeed(&nodes[0], &["user", "add", "shop", "--read", "default"]);
+    let _ = run(&["login"], &login).expect_code(0);
+    let denied = run(&["user", "list"], "").expect_code(4).stderr;
+    assert_eq!(denied.matches("saved login of `shop` overrides").count(), 1, "{denied}");
+    for _ in 0..2 {
+        assert!(run(&["logout"], "").expect_code(0).stderr.contains("SECRET_FILE is set"));
+        assert_eq!(run(&["user", "list"], "").expect_code(0).stderr, "");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn status_waits_for_a_node_that_is_down_only_on_request() {
+    let dir = scratch();
+    let named = Named::new(dir.path());
+    let mut nodes = named.start(&[0, 1, 2], || _ = named.init(0, &[]).expect_code(0));
+    named.succeed(&nodes[0], &["status", "--wait"]);
+    let status = |more: &[&str]| {
+        let mut command = plain_command(crate::support::server::binary());
+        command
+            .env("ANNULUS_CLUSTER_SECRET_FILE", &named.secret)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        command.args(["status", "--addr", &named.first_address]).args(more).spawn().unwrap()
+    };
+    let stopped = nodes.pop().unwrap().kill_nine();
+    eventually("the node is down", TIMEOUT, || {
+        let table = String::from_utf8(status(&[]).wait_with_output().unwrap().stdout).unwrap();
+        let row = table.lines().take(4).find(|row| row.contains(" down "));
+        row.inspect(|row| assert!(!row.contains("alive"), "{row}")).is_some()
+    });
+    let mut patient = status(&["--wait", "--all-up", "--check"]);
+    let ended = status(&["--wait"]).wait_with_output().unwrap();
+    let warning = String::from_utf8(ended.stderr).unwrap();
+    assert!(ended.status.success() && warning.contains("--all-up"), "{warning}");
+
+    let mut progress = BufReader::new(patient.stderr.take().unwrap()).lines();
+    assert!(progress.next().unwrap().unwrap().starts_with("waiting for node "));
+    assert!(patient.try_wait().unwrap().is_none());
+    let _restarted = stopped.start();
+    assert!(patient.wait_with_output().unwrap().status.success());
 }

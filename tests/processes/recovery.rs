@@ -324,6 +324,13 @@ fn two_of_five_nodes_recover_and_the_lost_ones_cannot_return() {
     let mut lost: Vec<Setup> = nodes.drain(..2).map(Server::kill_nine).collect();
     let refusal = nodes[1].cli(&["recover", "1", "2", "3", "--yes"]).expect_code(1).stderr;
     assert!(refusal.contains("still connected"), "{refusal}");
+    eventually("the recovery is advised for both nodes", TIMEOUT, || {
+        let console = nodes[1].http("GET /cluster HTTP/1.0\r\n\r\n").1;
+        let advice = [succeed(&nodes[1], &["status"]), console];
+        advice.iter().all(|it| it.matches("annulus recover 1 2 --force").count() == 2)
+    });
+    let plan = nodes[1].cli(&["recover", "1", "2", "--force"]).expect_code(4).stderr;
+    assert!(plan.contains("This removes nodes 1, 2"), "{plan}");
     lost.push(nodes.remove(0).kill_nine());
     eventually("the links are down", TIMEOUT, || nodes[0].cli(&["recover"]).code == 4);
 

@@ -40,6 +40,7 @@ impl Bootstrapped for Site {
 #[ignore = "needs root"]
 fn security_page_commands_run() {
     let mut site = Site::new(&NAMES);
+    site.configure_named_cluster();
     let typed = site.follow("docs/operating/security.md", str::to_owned, |line, printed| {
         assert!(!line.ends_with("get 7") || printed == "apples", "{printed}");
         assert!(!line.contains("curl") || printed.contains("annulus_gets_total"));
@@ -92,6 +93,25 @@ fn security_page_commands_run() {
     for host in 0..3 {
         assert!(!site.log(host).contains(shop), "secrets are in no log");
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn cluster_formation_page_commands_run() {
+    let mut site = Site::new(&NAMES);
+    let prepare = |site: &mut Site, heading: &str| {
+        if heading == "Cluster conflicts" {
+            site.succeed(0, "annulus put 7 apples");
+            site.kill(0);
+        }
+    };
+    let edit = |line: &str| line.replace("> db1.invitation", "> ../db1/db1.invitation");
+    assert_eq!(
+        site.follow_through("docs/reference/cluster-formation.md", prepare, edit, |_, _| {}),
+        12
+    );
+    assert_eq!(site.succeed(0, "annulus status --json").matches("\"state\":\"up\"").count(), 3);
+    assert_eq!(site.succeed(0, "annulus get 7 --r all"), "apples");
 }
 
 #[test]

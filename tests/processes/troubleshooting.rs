@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::support::server::{eventually, scratch};
 use crate::support::site::Site;
 
-const LISTEN: &str = "--listen 0.0.0.0:7301 --peer-listen 0.0.0.0:7302 --admin-listen 0.0.0.0:7303";
+const SERVE: &str = "annulus serve --config annulus.toml --shards 1 --partition-bits 7";
 
 #[test]
 #[ignore = "needs root"]
@@ -14,13 +14,17 @@ fn troubleshooting_page_commands_run() {
     let mut site = Site::new(&["db1", "db2", "db3", "db4"]);
     let mounted = scratch();
     let place = mounted.path().display().to_string();
-    site.serve(0, &format!("annulus serve {LISTEN} --advertise db1 --shards 1 --partition-bits 7"));
-    site.succeed(0, "annulus login --data-dir annulus-data && annulus invite > invitation");
-    site.copy(0);
-    for (host, name) in [(1, "db2"), (2, "db3")] {
-        let join = "ANNULUS_JOIN=\"$(cat invitation)\"";
-        site.serve(host, &format!("{join} annulus serve {LISTEN} --advertise {name} --shards 1"));
+    site.succeed(0, "openssl rand -hex 32 > secret");
+    site.configure_named_cluster();
+    // `db3` joins last, so that the IDs are those of the page.
+    for (host, name) in [(0, "db1"), (1, "db2")] {
+        site.serve(host, &format!("{SERVE} --advertise {name} --join db1:7301,db2:7301"));
     }
+    site.succeed(0, "annulus init && annulus login --data-dir annulus-data");
+    site.serve(2, &format!("{SERVE} --advertise db3"));
+    eventually("db3 has joined", Duration::from_secs(60), || {
+        site.succeed(0, "annulus status").contains("db3")
+    });
     site.succeed(0, "annulus status --wait && annulus put 7 apples");
 
     let up = |site: &Site| {
@@ -51,7 +55,6 @@ fn troubleshooting_page_commands_run() {
             site.kill(1);
             site.succeed(1, "rm -r annulus-data");
         }
-        "The first node has created a second cluster" => site.kill(0),
         "A disk is full" => {
             assert_eq!(up(site), 3);
             site.succeed(0, "annulus ns create sessions && annulus ns create sessions-old");
@@ -73,12 +76,11 @@ fn troubleshooting_page_commands_run() {
         }
         _ => {}
     };
-    let edit = |line: &str| {
-        line.replace("/mnt/backups", &place).replace("> db1.invitation", "> ../db1/db1.invitation")
-    };
+    let edit = |line: &str| line.replace("/mnt/backups", &place);
     let page = "docs/operating/troubleshooting.md";
     let typed = site.follow_through(page, prepare, edit, |line, printed| {
         assert!(!line.contains("get 7") || printed == "apples", "{line}: {printed}");
+        assert!(!line.contains("top") || printed.contains("RECORDS"), "{printed}");
         // Each node was asked, with the same login.
         assert!(!line.contains("top") || printed.matches(" up ").count() == 3, "{printed}");
         assert!(!line.contains("top") || !printed.contains(" -  -  -  -  -"), "{printed}");

@@ -3,7 +3,6 @@
 //! Invariant: a command runs as it is written, in a shell, with the program under test as `annulus`.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
@@ -83,18 +82,33 @@ impl Site {
         stdout
     }
 
-    /// Starts a node in the background, as a line with `&` does, and waits until it serves.
+    /// Gives every host the `annulus.toml` of the page *Security*.
+    pub(crate) fn configure_named_cluster(&self) {
+        let page = read_page("docs/operating/security.md");
+        let options = page.split_once("```toml\n").unwrap().1.split_once("```").unwrap().0;
+        fs::write(self.home(0).join("annulus.toml"), options).unwrap();
+        self.copy(0);
+    }
+
+    /// Starts a node in the background, as a line with `&` does, and waits until it serves or waits for an operator.
     #[track_caller]
     pub(crate) fn serve(&mut self, host: u8, line: &str) {
         let log = fs::File::create(self.home(host).join("log")).unwrap();
         // The node is the process itself, so that it can be ended.
         let line = line.replacen("annulus serve", "exec annulus serve", 1);
-        let mut node =
-            self.command(host, &line).stdout(Stdio::piped()).stderr(log).spawn().unwrap();
-        let mut ready = String::new();
-        BufReader::new(node.stdout.take().unwrap()).read_line(&mut ready).unwrap();
+        let printed = self.dir.path().join(format!("stdout-{host}"));
+        let stdout = fs::File::create(&printed).unwrap();
+        let node = self.command(host, &line).stdout(stdout).stderr(log).spawn().unwrap();
+        let at = self.nodes.len();
         self.nodes.push((host, node));
-        assert!(ready.starts_with("annulus ready"), "{line}\n{}", self.log(host));
+        eventually(&line, Duration::from_secs(120), || {
+            let has_exited = self.nodes[at].1.try_wait().unwrap().is_some();
+            let log = self.log(host);
+            let is_started = fs::read_to_string(&printed).unwrap().starts_with("annulus ready")
+                || (line.contains("--config") && log.contains("waiting "));
+            assert!(is_started || !has_exited, "{line}\n{log}");
+            is_started
+        });
     }
 
     /// Starts a node, and waits until its log says this.
@@ -163,7 +177,7 @@ impl Site {
         let page = read_page(page);
         let mut typed = 0;
         for line in page.lines() {
-            if let Some(heading) = line.strip_prefix("## ") {
+            if let Some(heading) = line.strip_prefix("## ").or_else(|| line.strip_prefix("### ")) {
                 prepare(self, heading);
             }
             let Some((name, line)) = line.split_once("$ ") else { continue };

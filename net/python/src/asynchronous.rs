@@ -15,7 +15,7 @@ use pyo3::types::PyDict;
 use crate::arguments::{self, Setup, bytes, to_json};
 use crate::batches::{Batch, Outcomes, all_written, deletes, gets, puts, values_of};
 use crate::changes::Changes;
-use crate::errors::raised;
+use crate::errors::{Failure, raised};
 use crate::exit::detach;
 use crate::keys::stored;
 use crate::locks::{Acquired, AsyncLock};
@@ -23,7 +23,7 @@ use crate::mirror::{self, MirrorHandle};
 use crate::pages::{Pages, Step, Yield};
 use crate::tasks::{OnClose, Runner, closed, lock};
 use crate::update::Change;
-use crate::values::{Read, Written, from_json, only, optional};
+use crate::values::{Read, Written, from_json, metrics, only, optional};
 use crate::watch::Watch;
 
 #[derive(Clone)]
@@ -128,6 +128,26 @@ impl AsyncClient {
             open.client.set_login(login).map_err(|error| raised(py, &error))?;
         }
         done(py)
+    }
+
+    /// As `Client.set_login_checked`. The client must be connected.
+    fn set_login_checked<'py>(this: Bound<'py, Self>, login: &str) -> PyResult<Bound<'py, PyAny>> {
+        let (Open { runner, client }, login) = (this.get().open()?, arguments::login(login)?);
+        let (py, this) = (this.py(), this.unbind());
+        let changed = async move {
+            client.set_login_checked(login.clone()).await?;
+            // For a later `connect`. Here, because a cancelled call still changes the login.
+            let setup = &mut *lock(&this.get().setup);
+            let access = setup.access.clone().with_login(login);
+            setup.access = access.map_err(|error| Failure::Python(error.into()))?;
+            Ok::<_, Failure>(())
+        };
+        runner.start(py, changed, |py, ()| Ok(py.None()))
+    }
+
+    /// Returns the counters of the connected client. It sends no request, and its result is not awaited.
+    fn metrics<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        metrics(py, self.open()?.client.metrics())
     }
 
     /// Waits for unfinished writes, cancels unfinished reads, releases the locks, and closes the connections.

@@ -16,7 +16,7 @@ use crate::locks::{Acquired, Lock};
 use crate::mirror::MirrorHandle;
 use crate::pages::{Pages, Step, Yield};
 use crate::update::Change;
-use crate::values::{Read, Written, from_json, only, optional};
+use crate::values::{Read, Written, from_json, metrics, only, optional};
 use crate::wait::wait;
 use crate::watch::Watch;
 
@@ -77,9 +77,21 @@ impl Client {
     /// addresses in the login are ignored.
     ///
     /// It returns at once, and the client replaces its connections in the background. If a node refuses
-    /// the login, the client prints a warning and keeps its connections to that node.
+    /// the login, the client prints a warning and keeps its connections to that node, but cannot open new ones.
+    /// `set_login_checked` prevents that.
     fn set_login(&self, py: Python<'_>, login: &str) -> PyResult<()> {
         self.client.set_login(arguments::login(login)?).map_err(|error| raised(py, &error))
+    }
+
+    /// As `set_login`, but first waits until a node accepts the login. Raises `Refused` if the nodes still reject
+    /// it after 1 s, and `Unreachable` if no node responds. The client then keeps its previous login.
+    fn set_login_checked(&self, py: Python<'_>, login: &str) -> PyResult<()> {
+        wait(py, self.client.set_login_checked(arguments::login(login)?))
+    }
+
+    /// Returns the client's counters. It sends no request.
+    fn metrics<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        metrics(py, self.client.metrics())
     }
 
     /// Releases the locks, and closes the connections. Later calls raise `Unreachable`; calls in flight still finish.

@@ -15,7 +15,8 @@ create_exception!(
     Error,
     PyException,
     "An operation failed. The subclass says whether a write may have been applied.\n\nAfter a call with \
-     several keys, `failed` maps each key that failed to its error; otherwise it is empty."
+     several keys, `failed` maps each key that failed to its error; otherwise it is empty.\n\n`denied` is \
+     true if a node has rejected the client's login, or the user lacks a permission. Trying again does not help then."
 );
 create_exception!(
     annulus,
@@ -102,6 +103,7 @@ pub(crate) fn set_defaults(py: Python<'_>) -> PyResult<()> {
     let nothing = PyMappingProxy::new(py, PyDict::new(py).as_mapping());
     py.get_type::<Error>().setattr("failed", nothing)?;
     py.get_type::<Error>().setattr("deleted", 0)?;
+    py.get_type::<Error>().setattr("denied", false)?;
     py.get_type::<NotStarted>().setattr("status", "UNAVAILABLE")?;
     py.get_type::<NotStarted>().setattr("retry_after", 0.0)?;
     py.get_type::<Refused>().setattr("status", py.None())?;
@@ -113,7 +115,7 @@ pub(crate) fn set_defaults(py: Python<'_>) -> PyResult<()> {
 /// The exception for an error of the driver, with its details as attributes.
 pub(crate) fn raised(py: Python<'_>, error: &client::Error) -> PyErr {
     let text = error.to_string();
-    let (raised, details) = match error {
+    let (raised, mut details) = match error {
         client::Error::Unreachable { .. } => (
             Unreachable::new_err(text),
             vec![("status", "UNAVAILABLE".into_py_any(py)), ("retry_after", 0.0.into_py_any(py))],
@@ -144,6 +146,9 @@ pub(crate) fn raised(py: Python<'_>, error: &client::Error) -> PyErr {
             (Siblings::new_err(text), vec![("count", count.into_py_any(py))])
         }
     };
+    if error.is_denied() {
+        details.push(("denied", true.into_py_any(py)));
+    }
     let value = raised.value(py);
     for (name, detail) in details {
         if let Err(error) = detail.and_then(|detail| value.setattr(name, detail)) {

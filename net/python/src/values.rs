@@ -7,7 +7,7 @@ use annulus_model::{Kind, Record, WallMicros};
 use annulus_wire::fields;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyTuple, PyType};
+use pyo3::types::{PyBytes, PyDict, PyTuple, PyType};
 
 use crate::errors;
 
@@ -299,4 +299,21 @@ pub(crate) fn pairs(page: Vec<Record>) -> Vec<Pair> {
         }
     }
     pairs
+}
+
+/// An `annulus.Metrics`.
+pub(crate) fn metrics(py: Python<'_>, of: client::ClientMetrics) -> PyResult<Bound<'_, PyAny>> {
+    let fields = PyDict::new(py);
+    fields.set_item("answered", of.answered)?;
+    fields.set_item("refused", of.refused)?;
+    fields.set_item("not_started", of.not_started)?;
+    fields.set_item("may_be_applied", of.may_be_applied)?;
+    fields.set_item("answered_time", (of.answered_time - of.feed_time).as_secs_f64())?;
+    fields.set_item("resends", of.resends)?;
+    fields.set_item("rate_limited", of.rate_limited)?;
+    fields.set_item("connections_opened", of.connections_opened)?;
+    fields.set_item("connect_failures", of.connect_failures)?;
+    fields.set_item("connections", of.connections)?;
+    fields.set_item("nodes_down", of.nodes_down)?;
+    py.import("annulus._metrics")?.call_method("Metrics", (), Some(&fields))
 }

@@ -1083,27 +1083,93 @@ class Asynchronous(unittest.TestCase):
             annulus.AsyncClient(ADDRESS).namespace()
 
 
-class Logins(unittest.TestCase):
-    def test_running_clients_take_a_rotated_secret(self) -> None:
-        def user(*arguments: str, login: str = "") -> str:
-            command = [PROGRAM, "user", *arguments, "--addr", address, "--timeout", f"{PATIENCE}s"]
-            variables = {**os.environ, "ANNULUS_LOGIN": login}
-            return subprocess.check_output(command, env=variables, stderr=subprocess.DEVNULL, text=True)
+class Metrics(unittest.TestCase):
+    def test_requests_are_counted_by_their_outcome(self) -> None:
+        with connect() as db:
+            keys, before = db.namespace(create()), db.metrics()
+            keys.put("k", "text")
+            with self.assertRaises(annulus.ConditionFailed):
+                keys.put("k", "v", if_absent=True)
+            with self.assertRaises(annulus.Refused):
+                keys.add("k")
+            after = db.metrics()
+            self.assertEqual((after.answered - before.answered, after.refused - before.refused), (2, 1))
+            self.assertTrue(before.answered_time < after.answered_time < PATIENCE)
+            self.assertTrue(after.connections_opened >= after.connections >= 1)
+            with server_paused(), self.assertRaises(annulus.MayBeApplied):
+                keys.put("k", "v", timeout=0.2)
+        closed = db.metrics()
+        self.assertEqual((closed.may_be_applied, closed.not_started, closed.connections), (1, 0, 0))
+        self.assertEqual(pickle.loads(pickle.dumps(closed)), closed)
 
-        def is_refused(login: str) -> bool:
-            try:
-                annulus.Client(login, connect_timeout=PATIENCE).close()
-            except annulus.Unreachable:
-                return True
-            return False
-
+    def test_async_client_returns_them_at_once(self) -> None:
         async def run() -> None:
-            old = user("add", "ann", "--admin")
+            async with async_client() as db:
+                keys, before = await db.namespace(), db.metrics()
+                await keys.get("absent")
+                self.assertIsInstance(before, annulus.Metrics)
+                self.assertEqual(db.metrics().answered, before.answered + 1)
+
+        asyncio.run(run())
+
+
+def user(address: str, *arguments: str, login: str = "") -> str:
+    command = [PROGRAM, "user", *arguments, "--addr", address, "--timeout", f"{PATIENCE}s"]
+    variables = {**os.environ, "ANNULUS_LOGIN": login}
+    return subprocess.check_output(command, env=variables, stderr=subprocess.DEVNULL, text=True)
+
+
+def is_refused(login: str) -> bool:
+    try:
+        annulus.Client(login, connect_timeout=PATIENCE).close()
+    except annulus.Unreachable as error:
+        return error.denied
+    return False
+
+
+class Logins(unittest.TestCase):
+    def test_checked_login_is_used_only_if_a_node_accepts_it(self) -> None:
+        async def run() -> None:
+            old = user(address, "add", "ann", "--admin")
+            times: dict[str, Any] = {"timeout": PATIENCE, "connect_timeout": PATIENCE}
+            blocking, db = annulus.Client(old, **times), await annulus.AsyncClient(old, **times).connect()
+            at = old.index("@") - 1
+            mistyped = old[:at] + ("1" if old[at] == "0" else "0") + old[at + 1:]
+            with self.assertRaisesRegex(annulus.Refused, "keeps the previous") as raised:
+                blocking.set_login_checked(mistyped)
+            self.assertEqual((raised.exception.status, raised.exception.denied), ("DENIED", True))
+            with self.assertRaisesRegex(annulus.Refused, "keeps the previous"):
+                await db.set_login_checked(mistyped)
+            # Both open new connections.
+            blocking.admin("ns.create", {"name": "locks", "settings": {"mode": "linearizable"}})
+            blocking.namespace("locks").lock("k").release()
+            await db.close()
+            await db.connect()
+
+            new = user(address, "rotate", "ann", "--old-for", "1s", login=old)
+            blocking.set_login_checked(new)
+            await db.set_login_checked(new)
+            self.assertTrue(eventually(lambda: is_refused(old)))
+            blocking.namespace().put("k", "v")
+            self.assertEqual(await (await db.namespace()).get("k"), b"v")
+            await db.close()
+            await (await db.connect()).close()
+            blocking.close()
+            with self.assertRaises(annulus.Unreachable) as closed:
+                blocking.set_login_checked(new)
+            self.assertFalse(closed.exception.denied)
+
+        with start_server() as (address, _):
+            asyncio.run(run())
+
+    def test_running_clients_take_a_rotated_secret(self) -> None:
+        async def run() -> None:
+            old = user(address, "add", "ann", "--admin")
             times: dict[str, Any] = {"timeout": PATIENCE, "connect_timeout": PATIENCE}
             blocking, later = annulus.Client(old, **times), annulus.AsyncClient(old, **times)
             async with annulus.AsyncClient(old, **times) as db:
                 keys, async_keys = blocking.namespace(), await db.namespace()
-                new = user("rotate", "ann", "--old-for", "1s", login=old)
+                new = user(address, "rotate", "ann", "--old-for", "1s", login=old)
                 with self.assertRaisesRegex(ValueError, "invalid login"):
                     blocking.set_login(new[:20])
                 blocking.set_login(new)

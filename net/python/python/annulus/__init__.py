@@ -14,6 +14,7 @@ from ._annulus import *
 from ._call import Call
 from ._changes import Change, ChangeBatch
 from ._delete import DELETE, Delete
+from ._metrics import Metrics
 from ._mirror import AsyncMirror, Mirror, MirrorChange
 
 __all__ = [
@@ -32,6 +33,7 @@ __all__ = [
     "Lock",
     "LockLost",
     "MayBeApplied",
+    "Metrics",
     "Mirror",
     "MirrorChange",
     "Namespace",

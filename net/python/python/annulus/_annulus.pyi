@@ -22,6 +22,7 @@ from ._call import Call
 from ._changes import ChangeBatch
 from ._delete import Delete
 from ._lock import LockCall
+from ._metrics import Metrics
 from ._mirror import Mirror, MirrorCall
 
 __all__ = [
@@ -63,9 +64,13 @@ class Error(Exception):
     """An operation failed. The subclass says whether a write may have been applied.
 
     After a call with several keys, `failed` maps each key that failed to its error; otherwise it is empty.
+
+    `denied` is true if a node has rejected the client's login, or the user lacks a permission. Trying again does not
+    help then.
     """
 
     failed: Mapping[Any, Error]
+    denied: bool
     deleted: int
 
 class NotStarted(Error):
@@ -510,8 +515,15 @@ class Client:
         addresses in the login are ignored.
 
         It returns at once, and the client replaces its connections in the background. If a node refuses
-        the login, the client prints a warning and keeps its connections to that node.
+        the login, the client prints a warning and keeps its connections to that node, but cannot open new ones.
+        `set_login_checked` prevents that.
         """
+    def set_login_checked(self, login: str) -> None:
+        """As `set_login`, but first waits until a node accepts the login. Raises `Refused` if the nodes still reject
+        it after 1 s, and `Unreachable` if no node responds. The client then keeps its previous login.
+        """
+    def metrics(self) -> Metrics:
+        """Returns the client's counters. It sends no request."""
     def close(self) -> None:
         """Releases the locks, and closes the connections. Later calls raise `Unreachable`; calls in flight still
         finish.
@@ -846,6 +858,10 @@ class AsyncClient:
         """As `Client.set_login`. The login also applies if the client connects later. Awaiting the result is
         optional.
         """
+    def set_login_checked(self, login: str) -> Call[None]:
+        """As `Client.set_login_checked`. The client must be connected."""
+    def metrics(self) -> Metrics:
+        """Returns the counters of the connected client. It sends no request, and its result is not awaited."""
     def close(self) -> Awaitable[None]:
         """Waits for unfinished writes, cancels unfinished reads, releases the locks, and closes the connections.
         Awaiting the result is optional.

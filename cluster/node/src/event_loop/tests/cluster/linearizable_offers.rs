@@ -268,13 +268,19 @@ fn offers_share_a_reply_although_one_waits_for_the_disk() {
 }
 
 #[test]
-fn key_that_was_written_recently_is_offered_again() {
+fn offer_reserves_only_a_key_that_is_written_steadily() {
     let (mut cluster, keys) = prepared(finalized(3));
     for _ in 0..4 {
         let ids = begin_puts(&mut cluster, 1, &keys, WriteOptions::default());
         assert_eq!(messages(&mut cluster), ONE_ROUND);
         written(&mut cluster, 1, &ids);
     }
+    for _ in 0..2 {
+        put_all(&mut cluster, 1, &keys[..1], WriteOptions::default());
+        cluster.run(5 * MS);
+    }
+    begin_puts(&mut cluster, 1, &keys[..1], WriteOptions::default());
+    assert_eq!(messages(&mut cluster), ["key_accept", "key_accept", "write_done", "write_done"]);
 }
 
 #[test]

@@ -19,6 +19,10 @@ use crate::replica::Replica;
 use crate::requests::linearizable::Paxos;
 use crate::requests::linearizable::steps::reserved_until;
 
+/// An offer reserves its key if the previous write is at most this old, in microseconds. The next write would probably
+/// meet this one before the own sync. After a longer gap, another offer is as fast, and shares its messages.
+const STEADY_US: u64 = 15_000;
+
 /// A shard that makes offers renews its ceiling this long before it is reached, in microseconds.
 const CEILING_LEAD_US: u64 = 100_000;
 
@@ -88,8 +92,8 @@ impl Paxos {
         batch.proposer.offer(|id, write| {
             let record = record(write, &batch.route, &batch.bytes);
             let FollowingWrite { place, ttl_start, ref goal, ref add, .. } = write.payload;
-            // A recent write is no reason to reserve the key: the next offer takes one round too, and shares its messages.
-            let until = reserved_until(record.timestamp, None, self.queues.has_next(place), wall);
+            let base = write.base.filter(|it| it.0.wall().0 + STEADY_US >= wall.0);
+            let until = reserved_until(record.timestamp, base, self.queues.has_next(place), wall);
             let forgotten = self.promises.borrow().forgotten_at(record.timestamp);
             let reads_value = reads_value(goal, add.is_some());
             let terms = OfferTerms::new(write.stored, reads_value, forgotten, ttl_start);

@@ -163,6 +163,13 @@ STEPS = (
         needs_build=False,
     ),
     Step("rivals", Lane.IDLE, "check_rivals", ("bench/rivals/cassandra/*", "bench/rivals/etcd/*"), needs_build=False),
+    Step(
+        "c-lints",
+        Lane.IDLE,
+        "cc -std=c23 -Wall -Wextra -Werror -fsyntax-only bench/scripts/published/*.c",
+        ("bench/scripts/published/*.c",),
+        needs_build=False,
+    ),
     Step("alerts", Lane.IDLE, "check_alerts", ("tuning/alerts*",), needs_build=False),
     Step(
         "tiers",

@@ -149,7 +149,11 @@ impl Site {
             let path = entry.unwrap().path();
             if path.is_file() && path.file_name().unwrap() != "log" {
                 for to in (0..self.hosts_count()).filter(|to| *to != from) {
-                    fs::copy(&path, self.home(to).join(path.file_name().unwrap())).unwrap();
+                    let copy = self.home(to).join(path.file_name().unwrap());
+                    // A node may be reading its secret file, which a copy would truncate.
+                    if fs::read(&copy).ok() != fs::read(&path).ok() {
+                        fs::copy(&path, copy).unwrap();
+                    }
                 }
             }
         }

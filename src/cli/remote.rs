@@ -200,8 +200,9 @@ pub(crate) fn failure(error: Error) -> Failure {
     };
     let message = match (&error, cause) {
         _ if let Some(address) = compat::closing_node(&error) => format!(
-            "the node at {address} does not serve clients. If its cluster is new, run `annulus init` on the first host \
-             in `join`. Otherwise, its log shows whether it is waiting to join or unable to store metadata"
+            "the node at {address} does not serve clients yet; try again if it has just started. If its cluster is new, \
+             run `annulus init` on the first host in `join`. Otherwise, its log shows whether it is waiting to join or \
+             unable to store metadata"
         ),
         (Error::Unreachable { what }, Cause::LoginRefused { .. }) => {
             format!("login refused: {what}{advice}")

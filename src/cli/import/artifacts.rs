@@ -91,8 +91,9 @@ pub(super) enum Artifact {
     #[error("the TTL is read as months; for minutes, write a lower-case `m`")]
     Months,
     #[error(
-        "`expires_at` is in the past, so the value is absent after the import, and replaces an \
-         existing one unless the namespace has siblings; to keep such keys, remove that field"
+        "`expires_at` is in the past, so the value is absent after the import; to keep such keys, \
+         remove that field. The row also deletes an existing value, except with --if-absent or \
+         in a namespace with siblings"
     )]
     Expired,
 }

@@ -206,8 +206,6 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     pub(crate) read_times: ReadTimes,
     /// Point reads that a memtable has answered.
     pub(crate) memory_hits: Cell<u64>,
-    /// Whether a write has read a seen-set since the last [`Shard::prefetch_updates`].
-    pub(crate) has_read_seen_set: Cell<bool>,
     /// Interval between checks of the disk's free space, in nanoseconds; simulations increase it.
     pub(crate) watch_nanos: Cell<u64>,
     /// Set once to stop all tasks.

@@ -60,23 +60,21 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
     }
 
-    /// The same for writes that first read their keys. It includes the seen-sets of their partitions if a write has read
-    /// one since the last call.
+    /// The same for writes that first read their keys. It includes the seen-sets of their partitions.
     #[doc(hidden)]
     pub fn prefetch_updates(&self, tokens: &[Token]) {
         let (memory, versions) = (self.state.memory.borrow(), self.state.versions.borrow());
-        let (replicas, reads_seen_sets) = (memory.replicas(), self.state.has_read_seen_set.take());
+        let replicas = memory.replicas();
         for group in tokens.chunks(GROUP_LEN) {
             for token in group {
                 memory.prefetch(*token);
                 replicas.prefetch(*token);
                 versions.prefetch(self.partition_of(*token));
             }
-            let siblings = if reads_seen_sets { group } else { &[] };
-            siblings.iter().for_each(|token| replicas.prefetch_entry(*token));
+            group.iter().for_each(|token| replicas.prefetch_entry(*token));
             group.iter().for_each(|token| _ = memory.prefetch_entry(*token));
-            siblings.iter().for_each(|token| replicas.prefetch_set(*token));
-            siblings.iter().for_each(|token| replicas.prefetch_origins(*token));
+            group.iter().for_each(|token| replicas.prefetch_set(*token));
+            group.iter().for_each(|token| replicas.prefetch_origins(*token));
         }
     }
 

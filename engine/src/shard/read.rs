@@ -174,16 +174,30 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         key: &[u8],
         visit: impl FnOnce(Option<RecordRef<'_>>) -> T,
     ) -> Probe<T, D::File> {
+        self.probe_unless(token, namespace, key, || false, visit).expect("no table is skipped")
+    }
+
+    /// As [`Shard::probe`], but returns `None` if no memtable has the key and `skips_tables` returns true.
+    #[doc(hidden)]
+    #[inline]
+    pub fn probe_unless<T>(
+        &self,
+        token: Token,
+        namespace: NamespaceId,
+        key: &[u8],
+        skips_tables: impl FnOnce() -> bool,
+        visit: impl FnOnce(Option<RecordRef<'_>>) -> T,
+    ) -> Option<Probe<T, D::File>> {
         let wanted = LookupKey { token, namespace, key };
         let state = &*self.state;
         let memory = state.memory.borrow();
         let in_memory = memory.get(token, namespace, key);
-        if let Some(found) = in_memory
-            // If timestamps are equal, the greater dot wins, and a table may contain it.
-            && found.timestamp > state.tables_max.get()
-        {
-            state.memory_hits.set(state.memory_hits.get() + 1);
-            return Probe::Done(visit(Some(found)));
+        match &in_memory {
+            Some(found) if self.count_memory_hit(found) => {
+                return Some(Probe::Done(visit(in_memory)));
+            }
+            None if skips_tables() => return None,
+            _ => {}
         }
         let set = state.tables.current();
         let floor = in_memory.map(|found| found.version());
@@ -197,7 +211,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let step = search.run(wanted, candidates, &mut Loaded::new(&state.cache));
         // Lost tables are checked in `finish`, which can return an error.
         if matches!(step, Step::Done) && set.layout().lost.is_empty() {
-            return Probe::Done(visit(search.best.as_ref().map(BestRecord::record).or(in_memory)));
+            let found = search.best.as_ref().map(BestRecord::record).or(in_memory);
+            return Some(Probe::Done(visit(found)));
         }
         if search.best.is_none() {
             search.best = in_memory.map(|found| BestRecord::copied(&found));
@@ -211,7 +226,18 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             None => Box::new(read),
         };
         key.clone_into(&mut read.key);
-        Probe::Pending(read)
+        Some(Probe::Pending(read))
+    }
+
+    /// Whether this record of a memtable answers a read without the tables. If so, the read is counted.
+    #[inline]
+    pub(super) fn count_memory_hit(&self, found: &RecordRef<'_>) -> bool {
+        // If timestamps are equal, the greater dot wins, and a table may contain it.
+        let is_hit = found.timestamp > self.state.tables_max.get();
+        if is_hit {
+            self.state.memory_hits.update(|hits| hits + 1);
+        }
+        is_hit
     }
 
     /// Looks up a key, reading from disk if necessary.

@@ -491,7 +491,6 @@ async fn prepare_with<D: Disk, R: Runtime>(
         scan_buffers,
         read_times: crate::shard::ReadTimes::default(),
         memory_hits: Cell::new(0),
-        has_read_seen_set: Cell::new(true),
         watch_nanos: Cell::new(0),
         stop,
         lifecycle: Notify::default(),

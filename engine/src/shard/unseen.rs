@@ -6,7 +6,7 @@
 
 use std::rc::Rc;
 
-use super::{Probe, Shard};
+use super::Shard;
 use crate::disk::Disk;
 use crate::model::seen::SeenSet;
 use crate::model::{NamespaceId, PartitionId, RecordRef, Timestamp, Token};
@@ -91,32 +91,11 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         key: &[u8],
         visit: impl FnOnce(&RecordRef<'_>) -> T,
     ) -> Option<T> {
-        let (state, memory) = (&*self.state, self.state.memory.borrow());
-        let found =
-            memory.get(token, namespace, key).filter(|it| it.timestamp > state.tables_max.get())?;
-        state.memory_hits.update(|hits| hits + 1);
-        Some(visit(&found))
-    }
-
-    /// As [`Shard::probe`], but returns `None` if no memtable has the key and `skips_tables` returns true.
-    #[inline]
-    pub fn probe_unless<T>(
-        &self,
-        token: Token,
-        namespace: NamespaceId,
-        key: &[u8],
-        skips_tables: impl FnOnce() -> bool,
-        visit: impl FnOnce(Option<RecordRef<'_>>) -> T,
-    ) -> Option<Probe<T, D::File>> {
-        let state = &*self.state;
-        let is_absent = match state.memory.borrow().get(token, namespace, key) {
-            Some(found) if found.timestamp > state.tables_max.get() => {
-                state.memory_hits.update(|hits| hits + 1);
-                return Some(Probe::Done(visit(Some(found))));
-            }
-            found => found.is_none(),
-        };
-        (!(is_absent && skips_tables())).then(|| self.probe(token, namespace, key, visit))
+        let memory = self.state.memory.borrow();
+        memory
+            .get(token, namespace, key)
+            .filter(|it| self.count_memory_hit(it))
+            .map(|it| visit(&it))
     }
 
     /// False if the filters show that no table has a record of the key above `floor`.

@@ -254,7 +254,6 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// For each origin, the dot up to which all writes of the token's partition have been merged
     /// here.
     pub(super) fn base_of(&self, token: Token) -> VersionVector {
-        self.state.has_read_seen_set.set(true);
         let memory = self.state.memory.borrow();
         let replicas = memory.replicas();
         replicas.of(replicas.partition(token)).seen.base()

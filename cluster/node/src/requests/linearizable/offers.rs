@@ -29,21 +29,16 @@ use crate::requests::batching::BATCH_BYTES_MAX;
 use crate::requests::linearizable::Paxos;
 use crate::requests::linearizable::serve::{Refusal, append_accepted, check_proposal};
 
-/// Passes the key's record to `visit`. Returns `None` instead if no memtable has a record, and the filters prove that no
-/// table has one above `forgotten`, or if `is_known` says that the proposer has all that the tables contain.
+/// Whether the filters prove that no table has a record of the key above `forgotten`. A blind write then needs no read.
 #[inline]
-pub(super) fn probe_base<D: Disk, R: Runtime, T>(
+pub(super) fn has_only_forgotten<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
-    (token, namespace, key): (Token, NamespaceId, &[u8]),
-    forgotten: impl FnOnce() -> Option<Timestamp>,
-    is_known: impl FnOnce() -> bool,
-    visit: impl FnOnce(Option<RecordRef<'_>>) -> T,
-) -> Option<Probe<T, D::File>> {
-    let has_only_forgotten = |floor| {
-        !cx.store.is_unknown(token) && !cx.store.may_have_above(token, namespace, key, floor)
-    };
-    let skips_tables = || forgotten().is_some_and(has_only_forgotten) || is_known();
-    cx.store.probe_unless(token, namespace, key, skips_tables, visit)
+    token: Token,
+    namespace: NamespaceId,
+    key: &[u8],
+    forgotten: Timestamp,
+) -> bool {
+    !cx.store.is_unknown(token) && !cx.store.may_have_above(token, namespace, key, forgotten)
 }
 
 /// Replies for the offers of a message that entered the log together, if there were others.
@@ -157,13 +152,12 @@ impl Paxos {
         if cx.store.is_settling_in(token, namespace) && cx.services.obeys(SafetyRule::AwaitLogged) {
             return self.read_for_offer(cx, accept, terms, record);
         }
-        let is_known =
-            || basis::has_nothing_new(cx, &replica.tracking, sender, token, namespace, key);
-        let (blind, version) = (
-            || terms.is_blind.then_some(forgotten),
-            |it: Option<RecordRef<'_>>| it.map(|it| it.version()),
-        );
-        match probe_base(cx, (token, namespace, key), blind, is_known, version) {
+        let skips_tables = || {
+            (terms.is_blind && has_only_forgotten(cx, token, namespace, key, forgotten))
+                || basis::has_nothing_new(cx, &replica.tracking, sender, token, namespace, key)
+        };
+        let version = |it: Option<RecordRef<'_>>| it.map(|it| it.version());
+        match cx.store.probe_unless(token, namespace, key, skips_tables, version) {
             Some(Probe::Done(stored)) => check_base(cx, terms, stored, forgotten, ballot)?,
             Some(Probe::Pending(_)) => return self.read_for_offer(cx, accept, terms, record),
             None => {}

@@ -35,15 +35,17 @@ const KEY_REPAIRS_MAX: usize = 64;
 const KEY_REPAIR_BYTES_MAX: usize = 1 << 20;
 
 /// The timestamp up to which a proposal reserves the key's further ballots. `base` is the version that it replaces.
+/// It shows that the key is hot if it is at most `base_age_us_max` old.
 #[inline]
 pub(super) fn reserved_until(
     ballot: Timestamp,
     base: Option<Version>,
+    base_age_us_max: u64,
     has_next_write: bool,
     wall: WallMicros,
 ) -> Timestamp {
     // A promise for a cold key would only fill the tables of all replicas.
-    let is_recent = |(stamp, _): Version| stamp.wall().0 + PROMISED_US >= wall.0;
+    let is_recent = |(stamp, _): Version| stamp.wall().0 + base_age_us_max >= wall.0;
     let is_hot = has_next_write || base.is_some_and(is_recent);
     if is_hot { Timestamp::new(WallMicros(wall.0 + PROMISED_US), 0) } else { ballot }
 }
@@ -321,7 +323,8 @@ impl Paxos {
         let operation = &self.operations[slot];
         // Writes that use the promise do not extend it, so that other proposers get their turn.
         let until = operation.machine.promised_until().unwrap_or_else(|| {
-            reserved_until(version.0, operation.machine.base(), self.queues.has_next(slot), wall)
+            let (base, has_next) = (operation.machine.base(), self.queues.has_next(slot));
+            reserved_until(version.0, base, PROMISED_US, has_next, wall)
         });
         let append = |paxos: &Paxos| {
             let operation = &paxos.operations[slot];

@@ -53,7 +53,7 @@ use crate::metrics::Stage;
 use crate::peers::links::Lane;
 use crate::replica::{Replica, basis, voting};
 use crate::requests::batching::{BATCH_BYTES_MAX, FOLLOWER_BYTES_MAX, OPEN_MAX, Spares};
-use crate::requests::linearizable::offers::probe_base;
+use crate::requests::linearizable::offers::has_only_forgotten;
 use crate::requests::linearizable::operation::{Increment, Write};
 use crate::requests::linearizable::{Begun, Paxos, Resend, Slot};
 
@@ -449,12 +449,13 @@ impl Paxos {
         let rounds = self.write_batches.open[index].proposer.rounds();
         let is_blind = rounds == Rounds::One && !reads_value(goal, is_add);
         // The ballot will be later than the clock.
-        let forgotten =
-            || is_blind.then(|| self.promises.borrow().forgotten_at(cx.store.clock_last()));
+        let forgotten = || self.promises.borrow().forgotten_at(cx.store.clock_last());
+        let skips_tables =
+            || is_blind && has_only_forgotten(cx, token, namespace, key, forgotten());
         let mut read = |it: Option<RecordRef<'_>>| {
             OwnRecord::read(cx, goal, &add, it.as_ref(), &mut self.contents)
         };
-        let own = probe_base(cx, (token, namespace, key), forgotten, || false, &mut read);
+        let own = cx.store.probe_unless(token, namespace, key, skips_tables, &mut read);
         let own = match own.unwrap_or_else(|| Probe::Done(read(None))) {
             Probe::Done(own) => Ok(own?),
             Probe::Pending(read) if cx.tasks.len() < TASKS_MAX => Err(read),

@@ -26,6 +26,7 @@ use crate::replica::Replica;
 use crate::requests::linearizable::answer::write_info;
 use crate::requests::linearizable::steps::{append_proposal, reserved_until};
 use crate::requests::linearizable::{Begun, Paxos};
+use crate::timeouts::PROMISED_US;
 
 impl Batch {
     /// Sends each replica its share of a message about these writes.
@@ -161,7 +162,8 @@ impl Paxos {
                 Some(until) => (until, Kind::Delete),
                 None => {
                     let has_next = self.queues.has_next(write.payload.place);
-                    let until = reserved_until(record.timestamp, write.base, has_next, wall);
+                    let until =
+                        reserved_until(record.timestamp, write.base, PROMISED_US, has_next, wall);
                     (until, value::effect(&record, wall))
                 }
             };

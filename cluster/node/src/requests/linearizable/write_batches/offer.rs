@@ -92,8 +92,8 @@ impl Paxos {
         batch.proposer.offer(|id, write| {
             let record = record(write, &batch.route, &batch.bytes);
             let FollowingWrite { place, ttl_start, ref goal, ref add, .. } = write.payload;
-            let base = write.base.filter(|it| it.0.wall().0 + STEADY_US >= wall.0);
-            let until = reserved_until(record.timestamp, base, self.queues.has_next(place), wall);
+            let has_next = self.queues.has_next(place);
+            let until = reserved_until(record.timestamp, write.base, STEADY_US, has_next, wall);
             let forgotten = self.promises.borrow().forgotten_at(record.timestamp);
             let reads_value = reads_value(goal, add.is_some());
             let terms = OfferTerms::new(write.stored, reads_value, forgotten, ttl_start);

@@ -55,7 +55,7 @@ func startNodes(t *testing.T) *nodes {
 	for i := range n.processes {
 		n.awaitReady(t, i)
 	}
-	n.run(t, "status", "--wait")
+	n.run(t, "status", "--wait", "--all-up")
 	n.login = n.run(t, "user", "add", "ann", "--admin")
 	n.client = n.connect(t, n.login, annulus.Config{})
 	return n

@@ -10,7 +10,7 @@ use annulus_node::metadata::upgrade::LEVELS;
 use serde_json::Value;
 
 use crate::support::nodes::free_ports;
-use crate::support::server::{Server, Setup, StopOnDrop, eventually, scratch};
+use crate::support::server::{Server, Setup, StopOnDrop, annulus, eventually, scratch};
 
 /// Time for all partitions to complete their moves.
 const SETTLED: Duration = Duration::from_secs(240);
@@ -163,6 +163,26 @@ fn new_cluster_from_a_list_is_balanced_without_a_command() {
         eventually("it is read", SETTLED, || others[0].cli(&["get", key]).stdout == b"v");
     }
     let _ = others[0].cli(&["cert", "ca"]).expect_code(0);
+}
+
+#[test]
+fn status_waits_until_a_new_cluster_has_the_newest_formats() {
+    // The status is wrong only between the last connection and the change that follows it.
+    for _ in 0..3 {
+        let dir = scratch();
+        let base = free_ports(3, 2);
+        let address = |offset: u16| format!("127.0.0.1:{}", base + offset);
+        let _nodes = [0, 1, 2].map(|index| {
+            Setup::new(dir.path().join(format!("node-{index}")))
+                .with("peer-listen", &address(index))
+                .with("listen", &address(3 + index))
+                .with("join", &[0, 1, 2].map(address).join(","))
+                .spawn()
+        });
+        let first = address(3);
+        let wait = ["status", "--wait", "--all-up", "--timeout", "60s", "--json", "--addr", &first];
+        assert_eq!(annulus(wait).expect_code(0).json()["level"], LEVELS.highest);
+    }
 }
 
 #[test]

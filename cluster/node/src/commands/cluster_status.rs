@@ -146,6 +146,9 @@ pub(crate) struct MemberReport {
     /// The generation of its topology. Earlier releases do not report it.
     #[serde(default)]
     generation: Option<u32>,
+    /// It is new, and waits for the change that completes the bootstrap. Earlier releases do not report it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) may_be_new: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -221,9 +224,10 @@ impl ClusterStatus {
         self,
         reaches: BTreeSet<u32>,
         generation: u32,
+        may_be_new: bool,
     ) -> Option<MemberReport> {
         let row = Document::from(self).nodes.into_iter().next()?;
-        Some(MemberReport { row, reaches, generation: Some(generation) })
+        Some(MemberReport { row, reaches, generation: Some(generation), may_be_new })
     }
 
     /// The status of the whole cluster, from a node's own status and the reports of the others.
@@ -355,7 +359,7 @@ mod tests {
         expected["nodes"][1]["display_state"] = json!("drained");
         assert_eq!(json!(status), expected);
 
-        let report = json!(status.clone().into_report([2].into(), 5).unwrap());
+        let report = json!(status.clone().into_report([2].into(), 5, false).unwrap());
         assert_eq!(report, json!({ "row": expected["nodes"][0], "reaches": [2], "generation": 5 }));
         assert_eq!(serde_json::from_value::<MemberStatus>(report).unwrap().row, status.nodes[0]);
     }

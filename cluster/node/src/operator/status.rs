@@ -25,6 +25,7 @@ use crate::delivery::answer::Origin;
 use crate::health::moves::blockers;
 use crate::health::{Reach, assess};
 use crate::membership::conditions;
+use crate::membership::rebalance::places::may_be_new;
 use crate::operator::{Commands, to_json};
 use crate::timeouts::{DOWN_STATUS_NANOS, REPLY_NANOS};
 
@@ -49,7 +50,7 @@ impl Commands<'_> {
         // The progress covers only the changes since this shard started.
         let partitions_left = schema.map().map_or(0, ClusterMap::partitions_left);
         let moves = MovesRow { partitions_left, ..MovesRow::of(&self.moves.progress, cx.now) };
-        let cluster = cx.server_info.welcome.cluster;
+        let (cluster, is_new) = (cx.server_info.welcome.cluster, may_be_new(cx));
         let replies = self.request_from_peers::<MemberReport, D, R>(cx, &Command::Status);
         let own = cx.services.execute(Command::Status.into());
         let status = async move {
@@ -69,8 +70,9 @@ impl Commands<'_> {
             }
             let is_complete = reports.len() + 1 == members.len();
             let agrees = |it: &MemberReport| it.agrees_with(topology.generation());
+            let awaits_bootstrap = is_new && reports.iter().all(|it| it.may_be_new);
             // The last steps of a change require all nodes, so they count only while all nodes reply.
-            let has_steps = is_complete && schema.has_topology_steps(cluster);
+            let has_steps = is_complete && (awaits_bootstrap || schema.has_topology_steps(cluster));
             let is_quiet = !has_steps && reports.iter().all(agrees);
 
             let mut status = own.with_reports(&members, reports);
@@ -87,7 +89,7 @@ impl Commands<'_> {
 
     /// Replies to a node that collects the status.
     pub(super) fn report_status<D: Disk, R: Runtime>(&self, cx: &Context<D, R>, origin: Origin) {
-        let generation = cx.network.topology.generation();
+        let (generation, is_new) = (cx.network.topology.generation(), may_be_new(cx));
         let nodes = conditions::of_members(cx, self.gossip).into_iter();
         let others = nodes.filter(|it| it.node != cx.network.topology.own());
         let reaches: BTreeSet<u32> =
@@ -95,7 +97,11 @@ impl Commands<'_> {
         let own = cx.services.execute(Command::Status.into());
         cx.spawn(async move {
             let reply = parsed(own).await.and_then(|status: ClusterStatus| {
-                to_json(&status.into_report(reaches, generation).ok_or(AdminError::EmptyStatus)?)
+                to_json(
+                    &status
+                        .into_report(reaches, generation, is_new)
+                        .ok_or(AdminError::EmptyStatus)?,
+                )
             });
             Done::Admin { origin, reply }
         });

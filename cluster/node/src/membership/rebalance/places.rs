@@ -45,7 +45,7 @@ pub(crate) fn location_report<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Locati
 }
 
 /// Whether the cluster is new as far as this node knows, and still has its first placement version.
-fn may_be_new<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
+pub(crate) fn may_be_new<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
     cx.schema.map().is_some_and(|map| map.placement_version() == 1)
         && cx.services.bootstrap_level().is_some()
 }
@@ -70,7 +70,8 @@ impl Moves {
         if self.next_places.is_none_or(|at| now < at) {
             return;
         }
-        self.next_places = None;
+        // A new cluster cannot rely on another connection: this node may become the planner later.
+        self.next_places = may_be_new(cx).then(|| now.after_nanos(LOCATE_AGAIN_NANOS));
         let own = cx.network.topology.own();
         // Only the planner asks.
         let Some(map) = cx.schema.map().filter(|_| gossip.planner(&cx.network) == Some(own)) else {
@@ -85,6 +86,7 @@ impl Moves {
         if !others.iter().all(|node| cx.network.peers.is_linked(*node)) {
             return;
         }
+        self.next_places = None;
         let deadline = now.after_nanos(REPLY_NANOS);
         let send =
             |node: NodeId| (node, forwards.send_to_member(cx, node, deadline, GET_LOCATION, "{}"));

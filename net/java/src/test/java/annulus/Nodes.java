@@ -43,7 +43,7 @@ final class Nodes {
                     + " --join " + String.join(",", addresses.subList(3, 6)))
                     .redirectErrorStream(true).redirectOutput(directory.resolve(node + ".log").toFile()).start());
         }
-        run("status --wait --timeout 120s");
+        run("status --wait --all-up --timeout 120s");
     }
 
     String addresses() {

@@ -68,6 +68,8 @@ pub struct ClusterScenario {
     pub feeds: Option<FeedOptions>,
     /// Flushes of each shard per chapter. If there are any, tables are also compacted and damaged.
     pub flushes: u64,
+    /// Whether only one node per chapter loses data, so that every write on a majority survives.
+    pub keeps_all_writes: bool,
     /// Number of placement changes per chapter, and the choices: replicas in either data centre.
     pub moves: (u64, &'static [(u8, u8)]),
     /// Whether a machine is lost for good and replaced between chapters.
@@ -195,6 +197,9 @@ impl ClusterScenario {
             plan.extend(self.draw_drive_incidents(&mut rng));
             plan.extend(self.draw_damage_incidents(&mut rng));
             plan.extend(self.draw_table_events(&mut rng));
+            if self.keeps_all_writes {
+                tables::confine_damage(&mut plan);
+            }
             if upgrades {
                 plan.extend(
                     (0..self.finalizations)

@@ -32,6 +32,8 @@ impl RedisScenario {
     pub fn draw(seed: u64) -> RedisScenario {
         let mut rng = Rng::new(seed ^ 0x2ED1);
         let mut cluster = ClusterScenario::draw_registers(seed);
+        // The checker of Redis calls accepts no loss, whatever the faults were.
+        cluster.keeps_all_writes = true;
         let options = &mut cluster.options;
         let nodes = 0..options.nodes + options.spares;
         options.shards_by_node = nodes.map(|_| [1, 2, 2, 3][rng.index(4)]).collect();

@@ -139,6 +139,7 @@ impl ClusterScenario {
             hesitation_nanos: 0,
             feeds: None,
             flushes: 0,
+            keeps_all_writes: false,
             finalizations: formats.below(4),
             kills,
             restores,

@@ -89,3 +89,18 @@ impl ClusterScenario {
         plan
     }
 }
+
+/// Makes damage transient, except on the node that loses its disks or is replaced, or else on the first damaged node.
+pub(super) fn confine_damage(plan: &mut [(u64, ScenarioEvent)]) {
+    let mut victim = plan.iter().find_map(|(_, event)| match event {
+        ScenarioEvent::LoseDisks(node) | ScenarioEvent::Replace(node, _) => Some(*node),
+        _ => None,
+    });
+    for (_, event) in plan {
+        if let ScenarioEvent::Damage(node, damage, _) = event
+            && *victim.get_or_insert(*node) != *node
+        {
+            *damage = Damage::FlakyReads;
+        }
+    }
+}

@@ -5,7 +5,7 @@
 
   <groupId>annulus</groupId>
   <artifactId>annulus</artifactId>
-  <version>0.5.0</version>
+  <version>0.6.0</version>
   <name>Annulus driver</name>
   <description>The Java driver for the Annulus key-value store.</description>
 

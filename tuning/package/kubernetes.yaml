@@ -91,7 +91,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: annulus
-          image: registry.example.com/annulus:0.5.0
+          image: registry.example.com/annulus:0.6.0
           args: [serve]
           env:
             - name: POD_NAME

@@ -328,7 +328,7 @@ fn open_offer_ends_although_its_proposer_has_a_full_disk() {
 }
 
 #[test]
-fn offer_is_not_voided_because_of_a_later_proposal_that_the_log_loses() {
+fn offer_stays_open_although_the_log_loses_a_later_proposal() {
     let (mut cluster, keys) = prepared(finalized(3));
     let options = with_id(&cluster, 1, 0);
     let ids = begin_puts(&mut cluster, 1, &keys[..1], options);
@@ -340,7 +340,11 @@ fn offer_is_not_voided_because_of_a_later_proposal_that_the_log_loses() {
     cluster.turn();
     cluster.cut_off(2);
     cluster.nodes[0].disk.inject(Rule::nth(Op::Write, 1, Fault::Eio).on(".log"));
-    statuses(&mut cluster, &ids);
+    assert_eq!(statuses(&mut cluster, &ids), [Status::MAY_BE_APPLIED]);
+    assert_eq!(stored(&cluster, 1, &keys), []);
+    // Anti-entropy alone would take half a second.
+    cluster.run(100 * MS);
+    assert_eq!(stored(&cluster, 1, &keys).len(), 1, "the open offer repairs its key");
     for _ in 0..300 {
         cluster.run(10 * MS);
         let has_record = stored(&cluster, 1, &keys).iter().any(|it| it.timestamp >= ballot);

@@ -253,7 +253,8 @@ fn warn_of_override(saved: &Login, file: &Path) {
     });
 }
 
-fn saved() -> Result<Option<Login>, Failure> {
+/// The kept login, whichever addresses it is for.
+pub(super) fn saved() -> Result<Option<Login>, Failure> {
     let Some(path) = login_path() else { return Ok(None) };
     let text =
         std::fs::File::open(&path).and_then(|file| bounded::read_text(file, SMALL_FILE_SIZE_MAX));

@@ -47,8 +47,24 @@ pub(crate) fn connect_as(
     default: Duration,
     login: Option<Login>,
 ) -> Result<BlockingClient, Failure> {
+    let has_login = login.is_some();
     let (options, access) = access(server, default, login)?;
-    BlockingClient::connect_with(options, access).map_err(failure)
+    BlockingClient::connect_with(options, access).map_err(|error| {
+        let mut failure = failure(error);
+        if matches!(failure.cause, Cause::LoginRefused { .. })
+            && !has_login
+            && let Ok(Some(saved)) = login::saved()
+        {
+            failure.message = format!(
+                "login refused: this cluster requires a login, and the saved one is only for {}; repeat `annulus \
+                 login` with `--addr {}`, or set {}",
+                saved.addresses.join(", "),
+                server.addr.join(","),
+                login::VARIABLE
+            );
+        }
+        failure
+    })
 }
 
 /// How tools connect that have clients of their own.

@@ -287,6 +287,14 @@ fn logout_ends_the_override_of_the_secret_file() {
     let _ =
         run(&["login", "--cluster-secret-file", named.secret.to_str().unwrap()], "").expect_code(0);
     assert_eq!(run(&["user", "list"], "").expect_code(0).stderr, "", "both logins are the same");
+    let home = format!("XDG_CONFIG_HOME={}", dir.path().join("home").display());
+    let (program, other) = (crate::support::server::binary(), nodes[1].client.to_string());
+    let line = [&home, program.to_str().unwrap(), "status", "--addr", &other];
+    let refused = run_with_input(Path::new("env"), line, b"").expect_code(3).stderr;
+    assert!(
+        refused.contains(&format!("saved one is only for {}", named.first_address)),
+        "{refused}"
+    );
 
     let login = named.succeed(&nodes[0], &["user", "add", "shop", "--read", "default"]);
     let _ = run(&["login"], &login).expect_code(0);

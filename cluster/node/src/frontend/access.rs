@@ -29,7 +29,7 @@ use crate::metadata::namespaces::{Namespace, Schema, Settings};
 use crate::metadata::users::{self, OPERATOR, Rights, SecretHash, cluster_right, right};
 
 const LOG_IN: &str = "this cluster requires a login: set ANNULUS_LOGIN to the login that `annulus user add` printed, or \
-                      use `annulus login`";
+                      use `annulus login`. In a program, pass that login to the driver in place of the address";
 const REVOKED: &str = "this login has expired or was revoked";
 const REFUSED: &str = "unknown user, or wrong secret";
 /// The reason in the audit log for a client that has sent no login.

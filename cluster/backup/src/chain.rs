@@ -274,7 +274,11 @@ pub fn reach<'a>(
         };
         let is_gap = |interval: &Interval, document: &mut Backup| {
             document.shards = Vec::new();
-            interval.nodes.is_empty() || interval.check(&document.namespaces).is_err()
+            // See `Selection::check`.
+            let may_be_skipped =
+                base.position_in(&interval.position.series) == Some(&interval.position);
+            !may_be_skipped
+                && (interval.nodes.is_empty() || interval.check(&document.namespaces).is_err())
         };
         let mut chain = Chain::load(target, backup, is_gap).await?;
         let gap = complete_intervals(base, &chain.intervals).len();

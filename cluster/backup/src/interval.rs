@@ -59,8 +59,25 @@ pub(super) struct Anchor {
     pub(super) position: Position,
     /// The nodes that were recording for the archive, each with the instance of its series.
     pub(super) instances: BTreeMap<u32, u64>,
+    /// The journals that were open on each of those nodes. Earlier releases do not store them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) open: BTreeMap<u32, JournalsId>,
     /// Whether the archive's recorders believed their clocks.
     pub(super) is_timed: bool,
+}
+
+/// Identifies one journal on each shard of a node, whichever number it ends under.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct JournalsId(u64);
+
+impl JournalsId {
+    /// A hash of each shard's instance, and of the number under which the shard opened its journal. It is stored.
+    fn of(shards: impl IntoIterator<Item = [u64; 2]>) -> JournalsId {
+        let mix = |hash: u64, part: u64| {
+            (hash ^ part).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(29)
+        };
+        JournalsId(shards.into_iter().flatten().fold(1, mix))
+    }
 }
 
 /// The times of an interval by the cluster's clock, in microseconds since 2024. The nodes rotate at
@@ -88,7 +105,10 @@ pub struct Interval {
     pub(super) missing_shards: MissingShards,
     /// The instance of the series on each of the nodes.
     pub(super) instances: BTreeMap<u32, u64>,
-    /// Those of them whose clocks are in doubt.
+    /// The journals with which each node began the interval. Earlier releases and joined stops do not have them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) opened: BTreeMap<u32, JournalsId>,
+    /// Those of the nodes whose clocks are in doubt.
     pub(super) untimed: BTreeSet<u32>,
     /// `None` unless most nodes agree on the time and believe it.
     pub(super) times: Option<Times>,
@@ -152,7 +172,12 @@ impl Interval {
             }
         }
         quorums.sort();
+        let opened = |report: &NodeReport| {
+            let shards = report.shards.iter().map(|it| Some([it.instance, it.opened_as?]));
+            Some((report.node, JournalsId::of(shards.collect::<Option<Vec<_>>>()?)))
+        };
         Interval {
+            opened: reports.iter().filter_map(opened).collect(),
             first: position.sequence,
             position,
             nodes: reports.iter().map(|it| it.node).collect(),
@@ -200,6 +225,7 @@ impl Interval {
             && self.namespaces() == previous.namespaces();
         if is_same {
             (self.first, self.history) = (previous.first, previous.history.clone());
+            self.opened.clone_from(&previous.opened);
             self.times = Some(Times { began_us: earlier.began_us, ..times });
         }
         is_same
@@ -230,6 +256,11 @@ impl Interval {
 
     pub(super) fn anchor(&self, series: &str) -> Option<&Anchor> {
         self.anchors.iter().find(|anchor| anchor.position.series == series)
+    }
+
+    /// Whether the node's journals in this interval were already open when the anchor's backup ended.
+    pub(super) fn was_open_at(&self, anchor: &Anchor, node: u32) -> bool {
+        anchor.open.get(&node).is_some_and(|open| self.opened.get(&node) == Some(open))
     }
 
     /// The time up to which the journals are complete, in microseconds since 2024.
@@ -360,7 +391,15 @@ fn anchors(reports: &[NodeReport]) -> Vec<Anchor> {
         // open journal will end under a later number.
         let sequence = least.max(greatest.saturating_sub(1));
         let position = Position { series: series.to_owned(), sequence };
-        Anchor { position, is_timed: 2 * timed > open.len(), instances: instances.collect() }
+        let ids = open.iter().map(|(node, open)| {
+            (*node, JournalsId::of(open.iter().map(|it| [it.instance, it.sequence])))
+        });
+        Anchor {
+            position,
+            instances: instances.collect(),
+            open: ids.collect(),
+            is_timed: 2 * timed > open.len(),
+        }
     };
     ranges.into_iter().map(anchor).collect()
 }

@@ -167,14 +167,30 @@ impl Selection<'_> {
     /// # Errors
     /// [`Refusal::Gap`].
     pub fn check(&self, namespaces: &[StoredNamespace]) -> Result<(), Refusal> {
-        let Some(first) = self.later.first() else { return Ok(()) };
-        // A node that has lost its series since the backup lacks writes, whatever the numbers say.
-        let anchored =
-            self.base.anchor(&first.position.series).into_iter().flat_map(|it| &it.instances);
-        let anchored =
-            anchored.filter(|(node, instance)| first.instances.get(node) == Some(instance));
+        match self.check_from(0, namespaces) {
+            // A single node that was behind makes the backup begin in an interval that the others had already ended.
+            Err(first @ Refusal::Gap(0 | 1, _)) if self.later.len() > 1 => {
+                match self.check_from(1, namespaces) {
+                    Err(Refusal::Gap(1, _)) => Err(first),
+                    checked => checked,
+                }
+            }
+            checked => checked,
+        }
+    }
+
+    /// The same if the interval `start` directly continues the backup.
+    fn check_from(&self, start: usize, namespaces: &[StoredNamespace]) -> Result<(), Refusal> {
+        let Some(first) = self.later.get(start) else { return Ok(()) };
+        let anchored = self.base.anchor(&first.position.series).into_iter().flat_map(|anchor| {
+            anchor.instances.iter().filter(move |(node, instance)| {
+                // A node that has lost its series since the backup lacks writes, whatever the numbers say.
+                first.instances.get(node) == Some(instance)
+                    && (start == 0 || first.was_open_at(anchor, **node))
+            })
+        });
         let mut previous = (self.base, anchored.map(|(node, _)| *node).collect::<BTreeSet<u32>>());
-        for (index, interval) in self.later.iter().enumerate() {
+        for (index, interval) in self.later.iter().enumerate().skip(start) {
             // See `Interval::check_until`.
             let present = self.present(index);
             let in_both = &previous.1 & &present;

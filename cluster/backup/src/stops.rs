@@ -367,6 +367,7 @@ fn join<'a>(
         nodes: ends.keys().copied().collect(),
         missing_shards: MissingShards::union(parts.iter().map(|it| &it.missing_shards)),
         instances: ends.keys().map(|node| (*node, instances[node])).collect(),
+        opened: BTreeMap::new(),
         untimed: parts.iter().flat_map(|it| &it.untimed).copied().collect(),
         times: None,
         round_us: parts.iter().map(|it| it.round_us).max()?,

@@ -221,3 +221,43 @@ fn schedule_and_restore_agree_on_whether_the_archive_continues_a_backup() {
         assert_eq!(base.continuable_positions().len(), usize::from(is_continued));
     }
 }
+
+#[test]
+fn gap_before_the_backup_is_skipped_only_with_the_journals_that_were_open() {
+    // Journal 1 lacks nodes 2 and 3. Node 3 has not opened journal 2 when the backup ends, and ends its journal as 2.
+    let is_complete = |absent, edit: fn(&mut [ShardReport]), stores_open: bool| {
+        let with_two_shards = |mut it: NodeReport| {
+            it.shards.push(it.shards[0].clone());
+            it
+        };
+        let mut reports = ALL.map(|node| with_two_shards(report(node, time(11), time(12))));
+        let ahead = reports[..2].iter_mut().flat_map(|it| &mut it.shards);
+        ahead.for_each(|it| it.archives[0].sequence = 2);
+        let mut base = Interval::new(Position::new("backup".to_owned(), 1), &reports, 1_000);
+        base.anchors[0].open.retain(|_, _| stores_open);
+        let later = archive(3, |sequence, it| {
+            let mut it = with_two_shards(it);
+            let is_behind = (sequence, it.node) == (2, 3);
+            it.shards
+                .iter_mut()
+                .for_each(|it| it.opened_as = Some(sequence - u64::from(is_behind)));
+            if is_behind {
+                edit(&mut it.shards);
+            }
+            Some(it).filter(|it| ![(1, 2), (1, 3), (2, absent)].contains(&(sequence, it.node)))
+        });
+        match select(&base, &later, Point::Time(time(25))).unwrap().check(&namespaces()[..1]) {
+            Ok(()) => true,
+            Err(Refusal::Gap(0, _)) => false,
+            Err(other) => panic!("{other:?}"),
+        }
+    };
+    assert!(is_complete(0, |_| {}, true) && is_complete(1, |_| {}, true));
+    assert!(!is_complete(0, |_| {}, false), "an earlier release has made the backup");
+    // One shard of node 3 rotates late or loses its series, so the writes after the backup are not in journal 2.
+    let edits: [fn(&mut [ShardReport]); 3] =
+        [|it| it[1].opened_as = Some(2), |it| it[1].instance = 8, |it| it[1].opened_as = None];
+    for edit in edits {
+        assert!(is_complete(0, edit, true) && !is_complete(1, edit, true));
+    }
+}

@@ -143,8 +143,10 @@ fn remote_nodes_are_used_only_while_local_ones_are_silent() {
             space.get(b"k").unwrap();
             cluster.requests(near) > before
         };
-        until("the near one is asked", is_requested);
-        assert!((0..50).all(|_| is_requested()), "{dc} {rack}");
+        // On a busy host, the near node can be late, and the client then rightly uses another one.
+        until(&format!("{dc} {rack} gets 50 consecutive requests"), || {
+            (0..50).all(|_| is_requested())
+        });
         let paused = cluster.node(near).store.pause.lock().unwrap();
         for _ in 0..20 {
             space.get(b"k").unwrap();

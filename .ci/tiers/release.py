@@ -15,9 +15,9 @@ from .steps import DRIVERS, FUZZED, RUST, SIMULATED, STORAGE
 NEW_SEEDS = 300
 NEW_SEEDS_BY_SCENARIO = {
     # Up to 0.3 s, and 0.2 s on average.
-    **dict.fromkeys("busy-keys concurrent faults locks log order periodic registers restores".split(), 1000),
+    **dict.fromkeys("busy-keys faults locks log order periodic registers restores".split(), 1000),
     # From 1.3 s, and 2.1 s on average.
-    **dict.fromkeys("archives backups breakdowns crash damage holes losses placement watches".split(), 200),
+    **dict.fromkeys("archives backups breakdowns concurrent crash damage holes losses placement watches".split(), 200),
 }
 # An interruption loses at most one step.
 SEEDS_PER_STEP = 100

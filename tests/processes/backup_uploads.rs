@@ -11,6 +11,8 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use annulus_engine::model::rng::Rng;
+use annulus_net::client::Error;
+use annulus_net::wire::Status;
 use serde_json::Value;
 
 use crate::support::bucket::Bucket;
@@ -283,18 +285,17 @@ fn restore_by_the_nodes_survives_its_own_death_and_that_of_a_node() {
         command.args(restore("default=slow")).args(["--addr", &address]);
         Coordinator(command.stdout(Stdio::piped()).spawn().unwrap())
     };
-    let marker = || slow.get(b"annulus:restore-in-progress").ok().flatten();
-    let (killed, mut first_marker) = (start(), None);
-    eventually("the nodes write", TIMEOUT, || {
-        first_marker = marker();
-        first_marker.is_some()
-            && (0..300u64).any(|key| matches!(slow.get(&key.to_le_bytes()), Ok(Some(_))))
-    });
+    // A restore can use up the quota, so that every read is refused until it ends. The node logs each restore's order.
+    let orders = || nodes[2].stderr().matches(r#"\"step\":\"write\""#).count();
+    let shows_writes = |key: u64| {
+        let read = slow.get(&key.to_le_bytes());
+        matches!(read, Ok(Some(_)) | Err(Error::NotStarted { status: Status::RATE_LIMITED, .. }))
+    };
+    let killed = start();
+    eventually("the nodes write", TIMEOUT, || orders() >= 2 && (0..300).any(shows_writes));
     drop(killed);
     let mut resumed = start();
-    eventually("the restore resumes", TIMEOUT, || {
-        marker().is_some_and(|it| Some(it) != first_marker)
-    });
+    eventually("the restore resumes", TIMEOUT, || orders() >= 3);
     drop(nodes.pop().unwrap().kill_nine());
     eventually("the quota is removed", TIMEOUT, || {
         nodes[0].cli(&["ns", "set", "slow", "--max-bytes-per-second", "0"]).code == 0
@@ -305,7 +306,7 @@ fn restore_by_the_nodes_survives_its_own_death_and_that_of_a_node() {
     assert_eq!(bytes(&restored, "keys"), 300);
     assert!((1..300).contains(&bytes(&restored, "keys_loaded_by_nodes")), "{restored}");
     assert_contains(&nodes[0], "slow", 0..300);
-    assert_eq!(marker(), None);
+    assert_eq!(slow.get(b"annulus:restore-in-progress").unwrap(), None);
 }
 
 #[test]

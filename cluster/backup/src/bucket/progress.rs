@@ -180,9 +180,15 @@ mod tests {
                 stream.read_exact(&mut vec![0; 101 * PIECE_SIZE]).unwrap();
                 stream
             });
-            let _stream = reader.await.unwrap();
+            let mut stream = reader.await.unwrap();
+            stream.set_nonblocking(true).unwrap();
+            let position = || pieces.iter().step_by(2).position(|mark| !mark.is_unique());
             let advanced = async {
-                while pieces.iter().step_by(2).position(|mark| !mark.is_unique()) < Some(100) {
+                while position() < Some(100) {
+                    // The client holds no mark if the socket has filled up within its last buffered piece.
+                    if position().is_none() {
+                        let _ = stream.read(&mut vec![0; PIECE_SIZE]);
+                    }
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };

@@ -217,8 +217,8 @@ pub(crate) fn failure(error: Error) -> Failure {
     let message = match (&error, cause) {
         _ if let Some(address) = compat::closing_node(&error) => format!(
             "the node at {address} does not serve clients yet; try again if it has just started. If its cluster is new, \
-             run `annulus init` on the first host in `join`. Otherwise, its log shows whether it is waiting to join or \
-             unable to store metadata"
+             run `annulus init` on the first host in `join`. Otherwise, its log shows whether it is waiting to join, \
+             needs `annulus init --replace` after the loss of its data, or cannot store metadata"
         ),
         (Error::Unreachable { what }, Cause::LoginRefused { .. }) => {
             format!("login refused: {what}{advice}")

@@ -2,6 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "processes take real time")]
 
+mod rechecks;
 mod unattended;
 
 use std::path::{Path, PathBuf};
@@ -43,6 +44,16 @@ fn documents(target: &Path, dir: &str) -> Vec<PathBuf> {
 
 fn wait_for_backup(target: &Path) {
     eventually("a backup is made", LONG, || !documents(target, "backups").is_empty());
+}
+
+fn await_step(node: &Server) {
+    let step = || node.status()["nodes"][0]["archived"].clone();
+    let last = step();
+    eventually("a step is stored", LONG, || step() != last);
+}
+
+fn is_ready(node: &Server) -> bool {
+    node.http("GET /ready HTTP/1.0\r\n\r\n").0 == 200
 }
 
 fn put(node: &Server, key: &str) {
@@ -278,12 +289,6 @@ fn crash_after_a_replaced_node_is_ready_leaves_no_gap() {
     let dir = scratch();
     let target = dir.path().join("target");
     let mut nodes = three_nodes(dir.path(), &target, None);
-    let await_step = |node: &Server| {
-        let step = || node.status()["nodes"][0]["archived"].clone();
-        let last = step();
-        eventually("a step is stored", LONG, || step() != last);
-    };
-    let is_ready = |node: &Server| node.http("GET /ready HTTP/1.0\r\n\r\n").0 == 200;
     eventually("the nodes are ready", LONG, || nodes.iter().all(is_ready));
     await_step(&nodes[0]);
     let before_next_step = SystemTime::now() + Duration::from_millis(9_500);
@@ -300,14 +305,47 @@ fn crash_after_a_replaced_node_is_ready_leaves_no_gap() {
     let _ = nodes.remove(1).kill_nine();
     put(&new, "after");
     let time = SystemTime::now() + Duration::from_millis(600);
-    eventually("the archive continues the backup", LONG, || {
+    eventually("the archive continues the backup", 2 * LONG, || {
         assert_eq!(documents(&target, "backups"), backups, "a gap causes another backup");
         let list = annulus(["backup", "list", text(&target), "--json"]).expect_code(0).json();
+        let step = || std::fs::read_to_string(documents(&target, "archive").last().unwrap());
+        assert!(SystemTime::now() < time + LONG, "not continued: {list}; last step: {:?}", step());
         let until = &list["backups"].as_array().unwrap().last().unwrap()["archive_until_unix_ms"];
         until.as_u64().is_some_and(|it| UNIX_EPOCH + Duration::from_millis(it) > time)
     });
     let time = humantime::format_rfc3339_millis(time).to_string();
     assert_eq!(restored(&setup(dir.path(), "other").start(), &target, &time, "all"), ["after"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn backup_that_lacks_another_node_than_the_next_step_is_replaced() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let mut nodes = three_nodes(dir.path(), &target, None);
+    eventually("the nodes are ready", LONG, || nodes.iter().all(is_ready));
+    await_step(&nodes[0]);
+    // Within one step, the backup lacks node 2 and the archive node 3. The archive itself has no gap.
+    let stopped = nodes.remove(1).terminate().0;
+    eventually("a backup is made", LONG, || nodes[0].cli(&["backup", text(&target)]).code == 0);
+    let _second = stopped.start();
+    let _third = nodes.remove(1).kill_nine().start();
+    put(&nodes[0], "after");
+    let written = SystemTime::now() + Duration::from_millis(600);
+    let other = setup(dir.path(), "other").start();
+    eventually("the archive continues the newest backup", LONG, || {
+        let list = annulus(["backup", "list", text(&target), "--json"]).expect_code(0).json();
+        let newest = list["backups"].as_array().unwrap().last().unwrap();
+        let until = newest["archive_until_unix_ms"].as_u64().map(Duration::from_millis);
+        let Some(until) = until.map(|it| UNIX_EPOCH + it).filter(|it| *it > written) else {
+            return false;
+        };
+        let (name, ns) = (newest["name"].as_str().unwrap(), "default=all");
+        let time = humantime::format_rfc3339_millis(until).to_string();
+        let line = ["restore", text(&target), "--backup", name, "--at", &time, "--ns", ns];
+        other.cli(&line).code == 0
+    });
+    let _ = other.cli(&["get", "after", "--ns", "all"]).expect_code(0);
 }
 
 #[test]

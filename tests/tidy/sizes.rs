@@ -9,7 +9,7 @@ const LINES_MAX: &[(&str, usize)] = &[
     ("bench/", 17_400),
     ("bench/rivals/", 400),
     ("cluster/", 26_200),
-    ("cluster/backup/", 17_400),
+    ("cluster/backup/", 17_850),
     ("cluster/node/", 72_200),
     ("engine/", 42_800),
     ("engine/model/", 4_400),
@@ -24,7 +24,7 @@ const LINES_MAX: &[(&str, usize)] = &[
     ("src/arguments/", 2_350),
     ("src/config/", 3_700),
     ("src/git_commit/", 100),
-    ("src/server/", 17_300),
+    ("src/server/", 17_400),
     ("tuning/", 2_900),
 ];
 

@@ -49,16 +49,16 @@ const STEPS_PER_SWEEP: u64 = 30;
 #[derive(Clone, PartialEq, Eq)]
 pub struct GapEnd {
     position: Position,
-    moment: u64,
+    pub(super) moment: u64,
 }
 
 impl GapEnd {
-    /// Whether the archive continues this backup without a gap.
-    pub(super) fn precedes(&self, backup: &Summary) -> bool {
+    /// The journal in which the backup ended, if that was after this gap.
+    pub(super) fn later_position_of<'a>(&self, backup: &'a Summary) -> Option<&'a Position> {
         let Position { series, sequence } = &self.position;
         // The journal of that number may have been open before the gap, and opened anew after it.
         let is_after = |it: &Position| (it.sequence, backup.moment) >= (*sequence, self.moment);
-        backup.positions.iter().any(|it| it.series == *series && is_after(it))
+        backup.positions.iter().find(|it| it.series == *series && is_after(it))
     }
 }
 
@@ -150,7 +150,7 @@ async fn store_next(
         moment: link.unbroken_since,
     };
     // The stop of a node that is still down can close the gap of a namespace.
-    let is_complete = !has_gap && interval.check(&interval.namespaces()).is_ok();
+    let is_complete = !has_gap && interval.is_complete();
     document.link = Some(link);
     document.set_interval(interval);
     check_unchanged(target, cluster, last_entry.as_ref()).await?;

@@ -121,6 +121,8 @@ pub struct Catalog {
     /// Whether this process has found its cluster's marker in the target.
     pub(super) was_owned: Cell<bool>,
     pub(super) users: UserRecorder,
+    /// The last backup that was compared with the archive, and whether the archive continues it.
+    pub(super) continued: RefCell<Option<(Entry, bool)>>,
 }
 
 /// The backups of a target.

@@ -4,6 +4,7 @@
 //! with the journal that was open when the backup ended. The journals of stopped nodes may complete its end.
 
 use annulus_engine::journal::decode_file;
+use annulus_engine::model::Timestamp;
 use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt as _, stream};
 
@@ -11,8 +12,9 @@ use super::heads::{self, Head};
 use super::interval::{Interval, Position};
 use super::manifest::{Backup, Entry, list_archive, load, load_file};
 use super::selection::{Point, first_gap, select};
+use super::stops::{self, Completion, LostStop};
 use super::target::Target;
-use super::{BackupError, Result, legacy, stops};
+use super::{BackupError, Result, legacy};
 
 /// Documents that are loaded at once.
 const LOADS_MAX: usize = 16;
@@ -27,6 +29,8 @@ pub(super) struct Chain {
     /// Their intervals are moved to `intervals`, and namespaces are left out.
     pub(super) documents: Vec<Backup>,
     pub(super) intervals: Vec<Interval>,
+    /// The namespaces for which stops must be complete; none: all.
+    names: Vec<String>,
     /// The documents after the chain, of any cluster.
     rest: Vec<Entry>,
     /// The first document that is missing or could not be read.
@@ -35,6 +39,8 @@ pub(super) struct Chain {
     pub(super) has_lost_end: bool,
     /// Whether stopped nodes have stored later writes than the chain has, but too few nodes to extend it.
     pub(super) has_unused_stops: bool,
+    /// The moment of the last stop after the backup whose node may have writes that the archive lacked then.
+    last_stopped_write: Option<u64>,
     /// Whether the last interval consists of stops, and has taken the place of a gap.
     pub(super) has_replaced_gap: bool,
 }
@@ -47,9 +53,19 @@ impl Chain {
         backup: &Backup,
         is_enough: impl Fn(&Interval, &mut Backup) -> bool,
     ) -> Result<Chain> {
+        Chain::load_for(target, backup, &[], is_enough).await
+    }
+
+    /// The same for a restore of only these namespaces, which stops may extend further.
+    pub(super) async fn load_for(
+        target: &Target,
+        backup: &Backup,
+        names: &[String],
+        is_enough: impl Fn(&Interval, &mut Backup) -> bool,
+    ) -> Result<Chain> {
         let mut listings = 1;
         loop {
-            let (chain, damaged) = Chain::load_listed(target, backup, &is_enough).await?;
+            let (chain, damaged) = Chain::load_listed(target, backup, names, &is_enough).await?;
             assert_eq!(
                 chain.documents.len(),
                 chain.intervals.len(),
@@ -68,6 +84,7 @@ impl Chain {
     async fn load_listed(
         target: &Target,
         backup: &Backup,
+        names: &[String],
         is_enough: impl Fn(&Interval, &mut Backup) -> bool,
     ) -> Result<(Chain, Option<Entry>)> {
         // The heads are read first, so that they are never ahead of a complete list.
@@ -75,7 +92,8 @@ impl Chain {
         let mut entries = list_archive(target).await?;
         let before = entries.partition_point(|entry| entry.moment() <= Some(backup.moment));
         entries.drain(..before.saturating_sub(OVERLAPPING_MAX));
-        let (mut chain, mut damaged, mut is_last) = (Chain::default(), None, false);
+        let mut chain = Chain { names: names.to_vec(), ..Chain::default() };
+        let (mut damaged, mut is_last) = (None, false);
         let mut used = before.min(OVERLAPPING_MAX);
         // The documents before a transfer of the target, or all.
         let mut own_count = entries.len();
@@ -164,16 +182,44 @@ impl Chain {
             (self.damage, self.has_lost_end) = (lost, true);
             return Ok(());
         }
-        let (stops, mut damage) = stops::load_all(target, backup, heads, end).await?;
-        if heads.is_empty() && damage.is_none() {
-            damage = stops::find_loss(target, &stops, &self.next_positions(base), end).await?;
+        let (stops, lost) = stops::load_all(target, backup, heads).await?;
+        let passed = self
+            .intervals
+            .iter()
+            .rposition(Interval::is_complete)
+            .map(|it| self.documents[it].moment);
+        let mut lost = lost.filter(|it| it.moment > passed.unwrap_or(0).max(backup.moment));
+        if heads.is_empty() && lost.is_none() {
+            let found = stops::find_loss(target, &stops, &self.next_positions(base), end).await?;
+            lost = found.map(|error| LostStop { moment: u64::MAX, error });
         }
-        let has_later_writes = stops.iter().any(|stop| stops::has_writes_after(stop, end));
-        let is_completed = stops::complete(&mut self.documents, &mut self.intervals, base, stops);
-        self.has_unused_stops = has_later_writes && !is_completed;
-        self.has_lost_end = damage.is_some() && !is_completed;
-        self.damage = self.damage.take().or(damage);
+        self.last_stopped_write = stops::last_write(&stops).filter(|it| *it > backup.moment);
+        let added = stops::complete(
+            &mut self.documents,
+            &mut self.intervals,
+            base,
+            stops,
+            &self.names,
+            end,
+        );
+        self.has_unused_stops = match added {
+            Completion::Nothing => self.last_stopped_write > Some(end),
+            Completion::EarlierState => true,
+            Completion::LatestState => false,
+        };
+        // Only nodes that were still recording at the time of a lost stop have its writes.
+        let complete_us = self.intervals.last().and_then(Interval::complete_us);
+        let complete_us = complete_us.filter(|_| added != Completion::Nothing);
+        self.has_lost_end =
+            lost.as_ref().is_some_and(|it| complete_us < Some(Timestamp(it.moment).wall().0));
+        self.damage = self.damage.take().or(lost.map(|it| it.error));
         Ok(())
+    }
+
+    /// Whether a stop shows writes after the start of the interval `gap`, if there is such an interval.
+    pub(super) fn has_stopped_writes_in_gap(&self, gap: usize) -> bool {
+        let start = self.documents[..gap].last().map(|it| it.moment);
+        gap < self.intervals.len() && self.last_stopped_write > start
     }
 
     /// See [`stops::end_at_gap`].
@@ -182,14 +228,28 @@ impl Chain {
         target: &Target,
         backup: &Backup,
         gap: usize,
+        complete_us_min: u64,
     ) -> Result<bool> {
         let Some(base) = backup.interval.as_ref().filter(|_| gap < self.intervals.len()) else {
             return Ok(false);
         };
-        let (stops, _) = stops::load_all(target, backup, &[], backup.moment).await?;
-        self.has_replaced_gap =
-            stops::end_at_gap(&mut self.documents, &mut self.intervals, base, stops, gap);
+        let (stops, _) = stops::load_all(target, backup, &[]).await?;
+        self.has_replaced_gap = stops::end_at_gap(
+            &mut self.documents,
+            &mut self.intervals,
+            base,
+            stops,
+            &self.names,
+            gap,
+            complete_us_min,
+        );
         Ok(self.has_replaced_gap)
+    }
+
+    /// Whether the chain ends with stops that contain the latest state.
+    pub(super) fn ends_with_latest_stops(&self) -> bool {
+        let is_refused = self.has_lost_end || self.has_unused_stops || self.has_replaced_gap;
+        !is_refused && self.documents.last().is_some_and(|it| it.name == stops::STOPS)
     }
 
     /// The journals that may continue the chain after the backup `base`.
@@ -282,7 +342,7 @@ pub fn reach<'a>(
         };
         let mut chain = Chain::load(target, backup, is_gap).await?;
         let gap = complete_intervals(base, &chain.intervals).len();
-        chain.end_at_gap(target, backup, gap).await?;
+        chain.end_at_gap(target, backup, gap, 0).await?;
         let complete = complete_intervals(base, &chain.intervals);
         Ok(complete
             .iter()
@@ -318,7 +378,7 @@ pub fn has_newer_writes<'a>(
         if chain.is_followed(target, &backup.cluster, Backup::has_files).await? {
             return Ok(true);
         }
-        let (stops, _) = stops::load_all(target, backup, &[], backup.moment).await?;
+        let (stops, _) = stops::load_all(target, backup, &[]).await?;
         let stops = stops.iter().filter(|stop| stop.moment > backup.moment);
         let shards =
             stops.chain(chain.documents.iter().rev()).flat_map(|document| &document.shards);

@@ -51,6 +51,11 @@ impl Interval {
         anchors.map(|anchor| anchor.position.clone()).collect()
     }
 
+    /// Whether the journals contain the acknowledged writes of all namespaces.
+    pub(super) fn is_complete(&self) -> bool {
+        !self.nodes.is_empty() && self.check(&self.namespaces()).is_ok()
+    }
+
     pub(super) fn is_complete_for(&self, namespace: &StoredNamespace) -> bool {
         self.check(std::slice::from_ref(namespace)).is_ok()
     }

@@ -1,4 +1,5 @@
-//! Backups without a network, for the simulation. These items may change in any release.
+//! Items for the other crates of Annulus, mainly backups without a network for the simulation. They may change in any
+//! release.
 //!
 //! Invariant: the check of the blocks, the survey, the verification, the merge and the choice of expired backups are those
 //! of production. Only the requests to the nodes are replaced: the caller supplies the files, and receives the values.
@@ -25,6 +26,7 @@ use super::merger::Merger;
 use super::plan::{Plan, Writes};
 use super::ranges::to_usize;
 use super::reader::{STRIPES, Sources, groups_of};
+use super::session::Session;
 use super::share::Share;
 use super::sorter::Run;
 use super::spool::write_error;
@@ -32,7 +34,22 @@ use super::survey::survey;
 use super::table_check::{TableCheck, owner_of, table_identity};
 use super::target::Target;
 use super::verify::{Verified, verify};
-use super::{BackupError, Result, loss, retention};
+use super::{BackupError, Result, loss, retention, stops};
+
+/// Whether the archive lacks a node that it needs and that may return.
+pub fn is_awaiting_nodes(session: &Session) -> bool {
+    session.incomplete_since.get().is_some()
+}
+
+/// Records in the target that a node with these series on its drives has started again.
+pub async fn record_restart(
+    target: &Target,
+    session: &Session,
+    node: u32,
+    series: &BTreeSet<String>,
+) -> Result<()> {
+    stops::record_restart(target, session, node, series).await
+}
 
 /// A target in a temporary directory.
 pub struct OfflineTarget {

@@ -57,13 +57,25 @@ impl Position {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Anchor {
     pub(super) position: Position,
-    /// The nodes that were recording for the archive, each with the instance of its series.
+    /// The nodes that were recording for the archive, each with the instance of its series on shard 0.
     pub(super) instances: BTreeMap<u32, u64>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) other_instances: OtherInstances,
     /// The journals that were open on each of those nodes. Earlier releases do not store them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) open: BTreeMap<u32, JournalsId>,
     /// Whether the archive's recorders believed their clocks.
     pub(super) is_timed: bool,
+}
+
+/// By node, the instances of a series on the shards from 1. Earlier releases do not store them.
+type OtherInstances = BTreeMap<u32, Vec<u64>>;
+
+pub(super) fn other_instances(
+    node: u32,
+    shards: impl Iterator<Item = u64>,
+) -> Option<(u32, Vec<u64>)> {
+    Some((node, Vec::from_iter(shards.skip(1)))).filter(|(_, others)| !others.is_empty())
 }
 
 /// Identifies one journal on each shard of a node, whichever number it ends under.
@@ -103,8 +115,10 @@ pub struct Interval {
     pub(super) nodes: BTreeSet<u32>,
     #[serde(default, skip_serializing_if = "MissingShards::is_empty")]
     pub(super) missing_shards: MissingShards,
-    /// The instance of the series on each of the nodes.
+    /// The instance of the series on shard 0 of each of the nodes.
     pub(super) instances: BTreeMap<u32, u64>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) other_instances: OtherInstances,
     /// The journals with which each node began the interval. Earlier releases and joined stops do not have them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) opened: BTreeMap<u32, JournalsId>,
@@ -176,7 +190,10 @@ impl Interval {
             let shards = report.shards.iter().map(|it| Some([it.instance, it.opened_as?]));
             Some((report.node, JournalsId::of(shards.collect::<Option<Vec<_>>>()?)))
         };
+        let others =
+            |it: &NodeReport| other_instances(it.node, it.shards.iter().map(|it| it.instance));
         Interval {
+            other_instances: reports.iter().filter_map(others).collect(),
             opened: reports.iter().filter_map(opened).collect(),
             first: position.sequence,
             position,
@@ -256,6 +273,20 @@ impl Interval {
 
     pub(super) fn anchor(&self, series: &str) -> Option<&Anchor> {
         self.anchors.iter().find(|anchor| anchor.position.series == series)
+    }
+
+    /// The shards that have lost their series since the anchor's backup, on nodes whose shard 0 has not. They lack
+    /// writes, even if a repeated rotation has opened a journal with the same number.
+    pub(super) fn reopened_shards(&self, anchor: &Anchor) -> MissingShards {
+        let mut reopened = MissingShards::default();
+        let is_same = |node| self.instances.get(node) == anchor.instances.get(node);
+        for (node, now) in self.other_instances.iter().filter(|(node, _)| is_same(*node)) {
+            let pairs = now.iter().zip(anchor.other_instances.get(node).into_iter().flatten());
+            for (shard, _) in (1..).zip(pairs).filter(|(_, (now, then))| now != then) {
+                reopened.insert(*node, shard, now.len() + 1);
+            }
+        }
+        reopened
     }
 
     /// Whether the node's journals in this interval were already open when the anchor's backup ended.
@@ -394,8 +425,12 @@ fn anchors(reports: &[NodeReport]) -> Vec<Anchor> {
         let ids = open.iter().map(|(node, open)| {
             (*node, JournalsId::of(open.iter().map(|it| [it.instance, it.sequence])))
         });
+        let others = open
+            .iter()
+            .filter_map(|(node, open)| other_instances(*node, open.iter().map(|it| it.instance)));
         Anchor {
             position,
+            other_instances: others.collect(),
             instances: instances.collect(),
             open: ids.collect(),
             is_timed: 2 * timed > open.len(),

@@ -47,6 +47,7 @@ pub mod chain;
 pub mod cluster;
 mod compat;
 mod completeness;
+mod continuation;
 mod copy;
 mod coverage;
 #[doc(hidden)]

@@ -288,7 +288,10 @@ pub(super) fn describe(plan: &Plan) -> Option<LoadPlan> {
     let documents = [&plan.backup].into_iter().chain(&chain.documents);
     let documents =
         Vec::from_iter(documents.map(|it| (&it.name, &it.cluster, it.moment, it.bytes())));
-    let content = (documents, &chain.intervals, &plan.namespaces, plan.time_us);
+    // Earlier releases ignore these fields, and must compute the same digest.
+    let mut intervals = chain.intervals.clone();
+    intervals.iter_mut().for_each(|it| (it.opened, it.other_instances) = Default::default());
+    let content = (documents, intervals, &plan.namespaces, plan.time_us);
     let mut content = serde_json::to_vec(&content).expect("text and numbers");
     // Earlier releases cannot merge shards with holes, and compute another digest.
     content.extend(plan.backup.damaged_nodes.iter().flat_map(|node| node.to_le_bytes()));

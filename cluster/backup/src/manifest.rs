@@ -381,17 +381,20 @@ pub(super) async fn load_supported(target: &Target, entry: &Entry) -> Result<Opt
         version: u32,
     }
     let name = &entry.name;
-    let damaged = |what: &str| BackupError::Negative(format!("the backup {name} {what}"));
-    let path = &entry.path;
+    let (path, is_backup) = (&entry.path, entry.path.starts_with(BACKUPS));
+    let kind = if is_backup { "backup" } else { "archive's document" };
+    let damaged = |what: &str| BackupError::Negative(format!("the {kind} {name} {what}"));
     let bytes = target
         .get(&entry.path)
         .await?
         .ok_or_else(|| damaged("was deleted while it was being read"))?;
     if crc32c::crc32c(&bytes) != entry.checksum {
-        return Err(damaged(&format!(
-            "is damaged: {path} does not match the checksum in its name. Recover that file, or discard a full \
-             backup with `annulus backup delete`"
-        )));
+        let advice = match is_backup {
+            true => ". Recover that file, or discard the backup with `annulus backup delete`",
+            false => "",
+        };
+        let what = format!("is damaged: {path} does not match the checksum in its name{advice}");
+        return Err(damaged(&what));
     }
     let unreadable =
         |error: serde_json::Error| damaged(&format!("cannot be read: {path}: {error}"));

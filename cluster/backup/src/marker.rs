@@ -52,8 +52,8 @@ pub(super) async fn check(
         let reason = match cluster.directories.is_standalone {
             true => "this node is a copy that was opened with --standalone, and may lack data",
             false => {
-                "no running node has the data directory that it had at the last backup. If this cluster has \
-                      lost its data, restore it first"
+                "no running node has the data directory that it had at the last backup. If other nodes are \
+                 down or slow, try again when they reply. If this cluster has lost its data, restore it first"
             }
         };
         return Err(BackupError::Usage(format!(

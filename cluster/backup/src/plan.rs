@@ -92,6 +92,11 @@ impl Plan {
         times.any(|it| it.ended_us >= time_us) && !self.has_unused_stops()
     }
 
+    /// Whether the restored state is at least as late as this time, and no stop shows later writes.
+    fn covers(&self, time_us: u64) -> bool {
+        self.time_us >= time_us && !self.has_unused_stops()
+    }
+
     fn has_unused_stops(&self) -> bool {
         matches!(&self.writes, Writes::Journals(chain, Point::Latest) if chain.has_unused_stops)
     }
@@ -176,7 +181,7 @@ async fn plan_around_damage(
     let exact = listing.of_cluster(&plan.backup.cluster).rev().filter(|it| !is_wanted(&it.damaged));
     match plan_newest(target, exact, options).await {
         Err(BackupError::Negative(_)) => Ok(None),
-        other => Ok(other?.filter(|it| it.time_us >= plan.time_us && !it.has_unused_stops())),
+        other => Ok(other?.filter(|it| it.covers(plan.time_us))),
     }
 }
 
@@ -272,6 +277,24 @@ fn check_complete(backup: &Backup, options: &RestoreOptions) -> Result<()> {
     }
 }
 
+/// Adds to a refusal how far the cluster's newest exact backup can be restored.
+async fn name_last_complete_state(
+    target: &Target,
+    cluster: &str,
+    refusal: BackupError,
+) -> Result<BackupError> {
+    let listing = Catalog::default().read(target).await?;
+    let Some(exact) = listing.of_cluster(cluster).rfind(|it| it.is_exact()) else {
+        return Ok(refusal);
+    };
+    let Some(exact) = manifest::load_intact(target, &exact.entry).await? else {
+        return Ok(refusal);
+    };
+    let until_us = chain::reach(target, &exact).await?.filter(|it| follows_in_ms(*it, &exact));
+    let advice = restore_advice(&exact, until_us);
+    Ok(refusal.with_advice(&format!("the last complete state is restored with {advice}")))
+}
+
 /// Plans with the first of the `count` backups before the `newest` that fits.
 async fn plan_older(
     target: &Target,
@@ -298,7 +321,10 @@ pub(super) async fn plan_found(
     let (name, cluster) = (backup.name.clone(), backup.cluster.clone());
     if let (Err(refusal), None) = (check_complete(&backup, options), &options.backup) {
         let older = plan_older(target, &cluster, &name, usize::MAX, options).await?;
-        return older.filter(|plan| plan.is_past(backup.wall().0)).ok_or(refusal);
+        return match older.filter(|plan| plan.is_past(backup.wall().0)) {
+            Some(plan) => Ok(plan),
+            None => Err(name_last_complete_state(target, &cluster, refusal).await?),
+        };
     }
     let plan = match plan_from(target, backup, whole_chain, options).await {
         Ok(plan) => plan,
@@ -308,7 +334,7 @@ pub(super) async fn plan_found(
         {
             let listing = Catalog::default().read(target).await?;
             let planned = plan_newest(target, listing.of_cluster(&cluster).rev(), options).await?;
-            planned.filter(|plan| plan.is_past(reached_us)).ok_or(error)?
+            planned.filter(|plan| plan.covers(reached_us)).ok_or(error)?
         }
         Err(
             UnusableBackup::TryOlder(error)
@@ -327,8 +353,7 @@ pub(super) async fn plan_found(
     // A backup requires the nodes of the time before it. After a node has left, the archive may require fewer.
     if options.backup.is_none()
         && let Some(older) = plan_older(target, &cluster, &name, 1, options).await?
-        && older.time_us > plan.time_us
-        && !older.has_unused_stops()
+        && older.covers(plan.time_us + 1)
     {
         return Ok(older);
     }
@@ -406,11 +431,12 @@ async fn plan_from(
 ) -> std::result::Result<Plan, UnusableBackup> {
     let Some(base) = &backup.interval else { return legacy::plan(target, backup, options).await };
     let point = options.point;
+    let names = Vec::from_iter(options.namespaces.iter().map(|(name, _)| name.clone()));
     let mut chain = match point {
         Point::Backup => Chain::default(),
         Point::Latest => match whole_chain {
             Some(chain) => chain,
-            None => Chain::load(target, &backup, |_, _| false).await?,
+            None => Chain::load_for(target, &backup, &names, |_, _| false).await?,
         },
         Point::Time(_) if select(base, &[], point) == Err(Refusal::BackupIsLater) => {
             return Err(UnusableBackup::IsLater);
@@ -424,7 +450,8 @@ async fn plan_from(
                     format_time(time_us)
                 ))));
             }
-            Chain::load(target, &backup, |interval, _| reaches(interval, time_us)).await?
+            Chain::load_for(target, &backup, &names, |interval, _| reaches(interval, time_us))
+                .await?
         }
     };
     check_complete(&backup, options).map_err(UnusableBackup::TryOlder)?;
@@ -434,17 +461,18 @@ async fn plan_from(
         let refusal;
         (count, refusal) = first_gap(&chain.intervals, |it| refusal_of(base, it, options));
         let after_gap = || chain.documents.iter().zip(&chain.intervals).skip(count);
-        let is_complete =
-            |it: &Interval| !it.nodes.is_empty() && it.check(&it.namespaces()).is_ok();
-        if after_gap().any(|(document, interval)| document.has_files() || is_complete(interval))
+        if after_gap().any(|(document, interval)| document.has_files() || interval.is_complete())
             || chain.has_lost_end
             || chain.is_followed(target, &backup.cluster, |_| true).await?
         {
-            // An unknown namespace is reported first.
-            drop(select_complete(base, &chain.intervals[..count], options)?);
+            // An unknown namespace is reported first, unless lost files may contain it.
+            if chain.damage.is_none() {
+                drop(select_complete(base, &chain.intervals[..count], options)?);
+            }
             let refusal = use_stops(target, &backup, &mut chain, options, refusal).await?;
             return Err(explain(&refusal, &backup, &chain, options));
         }
+        chain.has_unused_stops |= chain.has_stopped_writes_in_gap(count);
     }
     let selected = match select_complete(base, &chain.intervals[..count], options)? {
         Err(refusal) if matches!(point, Point::Time(_)) => {
@@ -484,7 +512,14 @@ async fn use_stops(
     refusal: Refusal,
 ) -> Result<Refusal> {
     let gap = before_first_gap(backup, &chain.intervals, options).len();
-    Ok(match (chain.end_at_gap(target, backup, gap).await?, refusal) {
+    let mut has_ended = false;
+    // The interval of the time may be complete, but contain a restart with an unchecked clock.
+    if let Point::Time(time_us) = options.point {
+        let is_before = |it: &Interval| it.times.is_some() && !reaches(it, time_us);
+        let count = chain.intervals[..gap].iter().rposition(is_before).map_or(0, |index| index + 1);
+        has_ended = count < gap && chain.end_at_gap(target, backup, count, time_us).await?;
+    }
+    Ok(match (has_ended || chain.end_at_gap(target, backup, gap, 0).await?, refusal) {
         (true, Refusal::Gap(_, cause)) => Refusal::Gap(chain.intervals.len(), cause),
         (_, refusal) => refusal,
     })
@@ -598,13 +633,19 @@ fn explain(
             name_nodes(&gap.nodes)
         ),
         (Refusal::ClockInDoubt, _) => {
-            "the cluster's clock stepped, or its nodes disagreed, around that time".to_owned()
+            "the cluster's clock stepped, its nodes disagreed, or a node had not checked its clock since its start"
+                .to_owned()
         }
         (_, Some(damage)) => damage.to_string(),
         _ if chain.intervals.is_empty() => {
             format!("no archive continues the backup {}; a running archive lags by 10 s", backup.name)
         }
         _ if point == Point::Latest => "the archive has a gap before its last writes".to_owned(),
+        _ if usable.len() == chain.intervals.len() && chain.ends_with_latest_stops() => format!(
+            "the archive does not reach that time, because too many nodes had stopped. `--backup {} --at latest` \
+             restores all writes that those nodes have stored",
+            backup.name
+        ),
         _ => "the archive does not reach that time. If the cluster is still running, keep it running and try again in 20 s"
             .to_owned(),
     };

@@ -16,6 +16,7 @@ use super::archive::GapEnd;
 use super::catalog::{Catalog, Listing, Summary};
 use super::cluster::{ClusterInfo, micros};
 use super::completeness::Required;
+use super::continuation::{self, Continuation};
 use super::create::{BackupOptions, BackupSummary, create};
 use super::session::{Leases, Session};
 use super::target::Target;
@@ -24,8 +25,8 @@ use super::{BackupError, Connector, Result, archive, marker, users};
 
 /// Longest time between two checks of the target, and between two attempts.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Time between two checks of a target that is refused. They are cheap, and an operator is probably fixing the cause.
-const REFUSED_PAUSE: Duration = Duration::from_secs(10);
+/// Time between two checks while the target is refused, or the archive is not known to continue a backup.
+const RECHECK_PAUSE: Duration = Duration::from_secs(10);
 const WAIT_POLL: Duration = Duration::from_millis(100);
 /// A backup that is further in the future was made with a wrong clock, and does not delay the next one.
 const FUTURE_MAX: Duration = Duration::from_secs(60);
@@ -92,65 +93,79 @@ impl Plan {
         report: &'a mut dyn FnMut(Event),
     ) -> LocalBoxFuture<'a, Result<Duration>> {
         Box::pin(async move {
-            let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
-            marker::check(&self.target, &cluster, &self.catalog).await?;
-            let listing = self.catalog.read(&self.target).await?;
-            let newest = listing.of_cluster(&cluster.id).next_back();
-            let complete = listing.of_cluster(&cluster.id).rfind(|it| it.is_exact());
-            report(Event::Newest(complete.map(|backup| WallMicros(backup.begun_us))));
-            let difference = self.compare(&cluster, &listing).err();
-            let is_in_doubt = newest.is_none() || difference.is_some();
-            let recheck = |due: Duration| if is_in_doubt { due.min(REFUSED_PAUSE) } else { due };
-            report(Event::Compared(difference));
-            // After a gap in the archive, nothing later can be restored without a new backup.
-            let unbroken_from = self.unbroken_from.as_ref().and_then(|it| it.borrow().clone());
-            let is_continued =
-                |backup: &&Summary| unbroken_from.as_ref().is_none_or(|it| it.precedes(backup));
-            let age = newest.filter(is_continued).and_then(|it| age(it, &cluster));
-            let mut options = self.options.clone();
-            options.was_owned = self.catalog.was_owned.get();
-            let recent = newest.zip(age.filter(|age| *age < self.every));
-            let recent = recent.filter(|_| !self.may_replace_damaged(&cluster, &listing));
-            match recent {
-                Some((newest, age)) if newest.is_complete() => {
-                    return Ok(recheck(self.every - age));
-                }
-                Some(_) => options.required = Required::AllNamespaces,
-                None => {}
-            }
-            if !self.is_responsible(&cluster)? {
-                report(Event::Deferred);
-                return Ok(recheck(self.every));
-            }
-            let created =
-                create(&self.connector, &self.target, &options, &ProgressBar::hidden()).await;
-            // An operator is making the backup, or the node that stood in for this one. Its age reveals one that never ends.
-            if self.connector.session.was_target_busy.take() && self.own.is_some() {
-                self.connector.session.notice("waiting for another backup that is in progress");
-                report(Event::Deferred);
-                return Ok(self.every.min(REFUSED_PAUSE));
-            }
-            let summary = created.map_err(|error| match recent {
-                Some((newest, _)) => error.with_advice(&format!(
-                    "the backup {} is complete for all namespaces except `{}`",
-                    newest.entry.name,
-                    newest.incomplete.join("`, `")
-                )),
-                None => error,
-            })?;
-            if let Some(error) = summary.backup.incomplete_error() {
-                report(Event::Made(Box::new(summary)));
-                return Err(error);
-            }
-            if summary.backup.damaged_namespaces.is_empty() {
-                report(Event::Newest(summary.backup.begun_us.map(WallMicros)));
-            }
-            report(Event::Made(Box::new(summary)));
-            // The archive may not continue this backup if it has had a gap in the meantime.
-            let had_gap =
-                self.unbroken_from.as_ref().is_some_and(|it| *it.borrow() != unbroken_from);
-            Ok(if had_gap { Duration::ZERO } else { recheck(self.every) })
+            let gap_end = || self.unbroken_from.as_ref().and_then(|it| it.borrow().clone());
+            let before = gap_end();
+            let due = self.check_and_back_up(before.as_ref(), report).await?;
+            // The archive may not continue the newest backup if it has had a gap in the meantime.
+            Ok(if gap_end() == before { due } else { Duration::ZERO })
         })
+    }
+
+    async fn check_and_back_up(
+        &self,
+        gap_end: Option<&GapEnd>,
+        report: &mut dyn FnMut(Event),
+    ) -> Result<Duration> {
+        let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
+        marker::check(&self.target, &cluster, &self.catalog).await?;
+        let listing = self.catalog.read(&self.target).await?;
+        let newest = listing.of_cluster(&cluster.id).next_back();
+        let complete = listing.of_cluster(&cluster.id).rfind(|it| it.is_exact());
+        report(Event::Newest(complete.map(|backup| WallMicros(backup.begun_us))));
+        let difference = self.compare(&cluster, &listing).err();
+        let is_in_doubt = newest.is_none() || difference.is_some();
+        report(Event::Compared(difference));
+        // After a gap in the archive, nothing later can be restored without a new backup.
+        let continuation = match gap_end {
+            Some(end) => {
+                continuation::check(&self.target, &self.catalog, &listing, &cluster, end).await
+            }
+            None => Continuation::Unbroken,
+        };
+        // The choice of the node changes while nodes start, so one that defers may be chosen again.
+        let is_in_doubt = is_in_doubt || continuation != Continuation::Unbroken;
+        let recheck = |due: Duration| if is_in_doubt { due.min(RECHECK_PAUSE) } else { due };
+        let continued = newest.filter(|_| continuation != Continuation::Broken);
+        let age = continued.and_then(|it| age(it, &cluster));
+        let mut options = self.options.clone();
+        options.was_owned = self.catalog.was_owned.get();
+        let recent = newest.zip(age.filter(|age| *age < self.every));
+        let recent = recent.filter(|_| !self.may_replace_damaged(&cluster, &listing));
+        match recent {
+            Some((newest, age)) if newest.is_complete() => {
+                return Ok(recheck(self.every - age));
+            }
+            Some(_) => options.required = Required::AllNamespaces,
+            None => {}
+        }
+        if !self.is_responsible(&cluster)? {
+            report(Event::Deferred);
+            return Ok(recheck(self.every));
+        }
+        let created = create(&self.connector, &self.target, &options, &ProgressBar::hidden()).await;
+        // An operator is making the backup, or the node that stood in for this one. Its age reveals one that never ends.
+        if self.connector.session.was_target_busy.take() && self.own.is_some() {
+            self.connector.session.notice("waiting for another backup that is in progress");
+            report(Event::Deferred);
+            return Ok(self.every.min(RECHECK_PAUSE));
+        }
+        let summary = created.map_err(|error| match recent {
+            Some((newest, _)) => error.with_advice(&format!(
+                "the backup {} is complete for all namespaces except `{}`",
+                newest.entry.name,
+                newest.incomplete.join("`, `")
+            )),
+            None => error,
+        })?;
+        if let Some(error) = summary.backup.incomplete_error() {
+            report(Event::Made(Box::new(summary)));
+            return Err(error);
+        }
+        if summary.backup.damaged_namespaces.is_empty() {
+            report(Event::Newest(summary.backup.begun_us.map(WallMicros)));
+        }
+        report(Event::Made(Box::new(summary)));
+        Ok(if gap_end.is_some() { self.every.min(RECHECK_PAUSE) } else { recheck(self.every) })
     }
 
     /// Whether the newest backup is damaged, and the nodes seem to have recovered since.
@@ -257,7 +272,7 @@ pub async fn wait(session: &Session, unbroken_from: Option<&UnbrokenFrom>, durat
 
 /// The time until the next attempt after an error.
 pub fn pause_after(error: &BackupError) -> Duration {
-    if matches!(error, BackupError::Usage(_)) { REFUSED_PAUSE } else { CHECK_INTERVAL }
+    if matches!(error, BackupError::Usage(_)) { RECHECK_PAUSE } else { CHECK_INTERVAL }
 }
 
 /// `None` if the backup is in the future.

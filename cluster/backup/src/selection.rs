@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 
+use super::coverage::MissingShards;
 use super::history::{StoredNamespace, namespaces_at};
 use super::interval::{Gap, Interval, Times};
 
@@ -182,14 +183,17 @@ impl Selection<'_> {
     /// The same if the interval `start` directly continues the backup.
     fn check_from(&self, start: usize, namespaces: &[StoredNamespace]) -> Result<(), Refusal> {
         let Some(first) = self.later.get(start) else { return Ok(()) };
-        let anchored = self.base.anchor(&first.position.series).into_iter().flat_map(|anchor| {
-            anchor.instances.iter().filter(move |(node, instance)| {
-                // A node that has lost its series since the backup lacks writes, whatever the numbers say.
-                first.instances.get(node) == Some(instance)
+        let (mut base, mut anchored) = (self.base.clone(), BTreeSet::new());
+        if let Some(anchor) = self.base.anchor(&first.position.series) {
+            // A node or shard that has lost its series since the backup lacks writes, whatever the numbers say.
+            anchored.extend(anchor.instances.keys().filter(|node| {
+                first.instances.get(node) == anchor.instances.get(node)
                     && (start == 0 || first.was_open_at(anchor, **node))
-            })
-        });
-        let mut previous = (self.base, anchored.map(|(node, _)| *node).collect::<BTreeSet<u32>>());
+            }));
+            let reopened = first.reopened_shards(anchor);
+            base.missing_shards = MissingShards::union([&base.missing_shards, &reopened]);
+        }
+        let mut previous = (&base, anchored);
         for (index, interval) in self.later.iter().enumerate().skip(start) {
             // See `Interval::check_until`.
             let present = self.present(index);

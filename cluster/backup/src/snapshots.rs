@@ -306,9 +306,9 @@ fn check_majorities(backup: &Backup) -> Result<()> {
     namespaces.retain(|it| it.settings.mode == Some(Mode::Linearizable));
     interval.check_without(&interval.nodes, &backup.amnesia, &namespaces).map_err(|gap| {
         BackupError::Failed(format!(
-            "cannot back up: {} lost a disk, so writes to the linearizable namespace `{}` may be missing. An \
-             earlier backup or the archive may contain them. Wait until those nodes have caught up. If they have lost a \
-             majority, `annulus recover` shows what is at risk",
+            "cannot back up: {} lost a disk or did not reply, so writes to the linearizable namespace `{}` may be \
+             missing. An earlier backup or the archive may contain them. Start those nodes, and wait until they have \
+             caught up. If they have lost a majority, `annulus recover` shows what is at risk",
             name_nodes(&gap.nodes),
             gap.namespace
         ))

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! A node that has just joined or crashed has no journal. Its stop has no interval, and only shows that the archive may
-//! lack later writes.
+//! lack later writes. A node that starts again stores such a stop too, because it may crash before its next one.
 //!
 //! Invariant: a stop only adds a copy. The node keeps its journals, and the archive takes them after the restart as
 //! usual. Stops are used only where they extend the archive at its end or at a gap. Earlier releases ignore them.
@@ -29,14 +29,15 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use super::coverage::MissingShards;
 use super::heads::{self, Head};
 use super::history::{StoredNamespace, add_quorum, all_namespaces, combine};
-use super::interval::{Interval, NodeReport, Position, Times};
-use super::manifest::{BACKUPS, Backup, StoredFile, StoredShard, list, load, load_intact};
+use super::interval::{Interval, NodeReport, Position, Times, other_instances};
+use super::manifest::{BACKUPS, Backup, Entry, StoredFile, StoredShard, list, load, load_intact};
 use super::recorder::{Rotated, Suspended};
 use super::retention::earliest_moment;
+use super::session::Session;
 use super::target::Target;
 use super::{BackupError, Result};
 
-const STOPS: &str = "stops";
+pub(super) const STOPS: &str = "stops";
 /// Journal files that are stored at once. Each has about 4 MiB.
 const UPLOADS_MAX: usize = 8;
 
@@ -118,8 +119,12 @@ impl StoppedNode {
             let position = Position::new(next.series, latest(|it| it.open.sequence));
             let (instances, own) =
                 ([(self.node, self.instance)].into(), Interval::new(position, &[report], 0));
+            // `own` lacks the missing shards, so its list would be out of step.
+            let shards = self.shards.iter().map(|it| Some(it.as_ref()?.1.open.report.instance));
+            let others = other_instances(self.node, shards.map(Option::unwrap_or_default));
+            let own = Interval { other_instances: others.into_iter().collect(), ..own };
             document.set_interval(Interval { first, missing_shards, instances, ..own });
-            heads::store(target, STOPS, &format!("stop-n{}", self.node), &document).await?;
+            store_stop(target, self.node, &document).await?;
             Ok(true)
         })
     }
@@ -159,8 +164,35 @@ pub fn store_without_journal(
         if heads::next_position(target, &cluster, now.0).await?.is_none() {
             return Ok(());
         }
-        new_stop(&cluster, node, Timestamp::new(now, 0).0).store(target, STOPS).await
+        store_stop(target, node, &new_stop(&cluster, node, Timestamp::new(now, 0).0)).await
     })
+}
+
+/// Records that a node runs again, so that no restore takes its last stop for its end. `series` are those on its drives:
+/// a new cluster can have the same ID and nodes, but not the same series.
+pub(super) async fn record_restart(
+    target: &Target,
+    session: &Session,
+    node: u32,
+    series: &BTreeSet<String>,
+) -> Result<()> {
+    let is_own = |entry: &Entry| parse_name(&entry.name).is_some_and(|it| it.1 == node);
+    let last = list(target, STOPS).await?.into_iter().rfind(is_own);
+    // A node that is stopping may already have stored its next stop.
+    let Some(entry) = last.filter(|_| !session.is_stopped()) else { return Ok(()) };
+    let Some(stop) = load_intact(target, &entry).await? else { return Ok(()) };
+    let own = stop.interval.as_ref().map(|it| &it.position.series);
+    let Some(own) = own.filter(|it| series.contains(*it)) else { return Ok(()) };
+    let next = heads::next_position(target, &stop.cluster, stop.wall().0).await?;
+    if next.is_none_or(|next| next.series != *own) {
+        return Ok(());
+    }
+    // The clock is often wrong just after a start.
+    store_stop(target, node, &new_stop(&stop.cluster, node, stop.moment.saturating_add(1))).await
+}
+
+async fn store_stop(target: &Target, node: u32, stop: &Backup) -> Result<()> {
+    heads::store(target, STOPS, &format!("stop-n{node}"), stop).await
 }
 
 fn new_stop(cluster: &str, node: u32, moment: u64) -> Backup {
@@ -169,35 +201,49 @@ fn new_stop(cluster: &str, node: u32, moment: u64) -> Backup {
     document
 }
 
-/// Whether the node of this stop may have acknowledged writes after the moment `end`.
-pub(super) fn has_writes_after(stop: &Backup, end: u64) -> bool {
-    stop.moment > end && (stop.has_files() || stop.interval.is_none())
+/// The moment and the node in the name of a stop.
+fn parse_name(name: &str) -> Option<(u64, u32)> {
+    let (moment, node) = name.split_once("-n")?;
+    Some((u64::from_str_radix(moment, 16).ok()?, node.parse().ok()?))
 }
 
-/// The stops of the backup's cluster, oldest first, and the first one after the moment `end` that is missing or
-/// damaged.
+/// The moment of the last stop whose node may have acknowledged writes that the archive lacked then.
+pub(super) fn last_write(stops: &[Backup]) -> Option<u64> {
+    stops.iter().filter(|it| it.has_files() || it.interval.is_none()).map(|it| it.moment).max()
+}
+
+/// A stop that is missing or damaged. The sweep deletes stops too, but only those that the archive has passed.
+pub(super) struct LostStop {
+    pub(super) moment: u64,
+    pub(super) error: BackupError,
+}
+
+/// The stops of the backup's cluster, oldest first, and the newest lost one. Each lost stop still shows that its node
+/// ran, so an empty one for it follows the others.
 pub(super) async fn load_all(
     target: &Target,
     backup: &Backup,
     heads: &[Head],
-    end: u64,
-) -> Result<(Vec<Backup>, Option<BackupError>)> {
+) -> Result<(Vec<Backup>, Option<LostStop>)> {
     let entries = list(target, STOPS).await?;
     let is_listed = |head: &Head| entries.iter().any(|it| it.path.starts_with(&head.path));
-    let lost = heads.iter().find(|it| !it.is_of_archive() && it.moment > end && !is_listed(it));
-    let (mut stops, mut damage) = (Vec::new(), lost.map(Head::missing));
+    let missing = heads.iter().filter(|it| !it.is_of_archive() && !is_listed(it));
+    let missing = missing.map(|head| (head.path.rsplit('/').next().unwrap_or(""), head.missing()));
+    let (mut stops, mut lost) = (Vec::new(), Vec::from_iter(missing));
     for entry in &entries {
-        let moment = entry.name.get(..16).and_then(|it| u64::from_str_radix(it, 16).ok());
         match load(target, entry).await {
-            Ok(stop) if stop.cluster == backup.cluster => stops.push(stop),
-            Err(error @ BackupError::Negative(_)) if moment > Some(end) => {
-                damage.get_or_insert(error);
-            }
-            Ok(_) | Err(BackupError::Negative(_)) => {}
+            Ok(stop) => stops.extend((stop.cluster == backup.cluster).then_some(stop)),
+            Err(error @ BackupError::Negative(_)) => lost.push((&entry.name, error)),
             Err(error) => return Err(error),
         }
     }
-    Ok((stops, damage))
+    let lost = lost.into_iter().filter_map(|(name, error)| {
+        let (moment, node) = parse_name(name)?;
+        stops.push(new_stop(&backup.cluster, node, moment));
+        Some(LostStop { moment, error })
+    });
+    let newest = lost.max_by_key(|it| it.moment);
+    Ok((stops, newest))
 }
 
 /// Looks for signs of lost documents in a target whose heads are lost too. The archive seems to end at the moment `end`,
@@ -260,58 +306,108 @@ pub(super) async fn sweep(
     Ok(())
 }
 
-/// Extends a chain that has reached the end of the archive by the stops, if the result has no new gap. The last
-/// intervals are joined with the stops if they have gaps. Returns whether the chain has changed.
+/// What the stops have added to a chain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Completion {
+    Nothing,
+    /// The nodes ran again afterwards, and may have acknowledged later writes.
+    EarlierState,
+    LatestState,
+}
+
+/// What stops are joined for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Latest,
+    /// A restore to a time. It may want a namespace that was dropped later, and needs nodes with a checked clock.
+    Time,
+}
+
+/// The namespaces with these names. Without names, or if one is unknown, all of them.
+fn narrow(mut namespaces: Vec<StoredNamespace>, names: &[String]) -> Vec<StoredNamespace> {
+    if !names.is_empty() && names.iter().all(|name| namespaces.iter().any(|it| it.name == *name)) {
+        namespaces.retain(|it| names.contains(&it.name));
+    }
+    namespaces
+}
+
+/// Extends a chain that has reached the end of the archive, at the moment `end`, by the stops, if the result has no new
+/// gap in the namespaces `names`. The last intervals are joined with the stops if they have gaps.
 pub(super) fn complete(
     documents: &mut Vec<Backup>,
     intervals: &mut Vec<Interval>,
     base: &Interval,
     mut stops: Vec<Backup>,
-) -> bool {
+    names: &[String],
+    end: u64,
+) -> Completion {
+    let all = Vec::from_iter(stops.iter().filter_map(|it| parse_name(&it.name)));
     stops.retain(|stop| stop.interval.is_some());
     let is_complete = |index: &usize| {
-        let (interval, namespaces) = (&intervals[*index], intervals[*index].namespaces());
+        let interval = &intervals[*index];
+        let namespaces = narrow(interval.namespaces(), names);
         let previous = index.checked_sub(1).map(|index| &intervals[index]);
         !interval.nodes.is_empty()
             && previous.unwrap_or(interval).check_until(interval, &namespaces).is_ok()
     };
     let first_gap = (0..intervals.len()).rfind(is_complete).map_or(0, |index| index + 1);
     let join_from =
-        |cut| Some((cut, join(base, intervals.split_at(cut), &stops, Interval::namespaces)?));
-    let Some((cut, (interval, used))) = join_from(first_gap).or_else(|| join_from(intervals.len()))
-    else {
-        return false;
+        |cut| Some((cut, join(base, intervals.split_at(cut), &stops, names, Purpose::Latest)?));
+    let Some((cut, joined)) = join_from(first_gap).or_else(|| join_from(intervals.len())) else {
+        return Completion::Nothing;
     };
-    replace_end(documents, intervals, cut, interval, &used);
-    true
+    let mut recording = joined.interval.nodes.clone();
+    for (moment, node) in all {
+        if moment > joined.stopped.get(&node).copied().unwrap_or(end) {
+            recording.remove(&node);
+        }
+    }
+    let namespaces = narrow(joined.interval.complete_namespaces(), names);
+    let is_latest = joined.interval.check_with(&recording, &namespaces).is_ok();
+    replace_end(documents, intervals, cut, joined);
+    if is_latest { Completion::LatestState } else { Completion::EarlierState }
 }
 
 /// Ends a chain with the stops that were stored before its interval `gap` became a gap, as when the stopped nodes
-/// returned without a drive. Returns false, and changes nothing, if there are none.
+/// returned without a drive. Returns false, and changes nothing, if they do not reach `complete_us_min`.
 pub(super) fn end_at_gap(
     documents: &mut Vec<Backup>,
     intervals: &mut Vec<Interval>,
     base: &Interval,
     mut stops: Vec<Backup>,
+    names: &[String],
     gap: usize,
+    complete_us_min: u64,
 ) -> bool {
     stops.retain(|stop| stop.interval.is_some());
     let (kept, later) = intervals.split_at(gap);
-    // Each attempt sees the target as it was just after one of the stops.
-    let found = (1..=stops.len()).rev().find_map(|count| {
-        let stops = &stops[..count];
-        let open = stops.last()?.interval.as_ref()?.position.sequence;
+    // Each stop is tried with the steps that were stored before it, and without them. If there were none, it is tried
+    // with the next step. Of equal results, the last is used.
+    let attempts = stops.iter().enumerate().flat_map(|(index, last)| {
+        let open = last.interval.as_ref().map_or(0, |it| it.position.sequence);
         let stored = later.partition_point(|it| it.position.sequence < open);
-        // A restore may want a namespace that was dropped before the last of those stops.
-        let wanted = |it: &Interval| all_namespaces(&it.history);
-        [stored, 0]
-            .into_iter()
-            .find_map(|end| Some((end, join(base, (kept, &later[..end]), stops, wanted)?)))
+        let other = usize::from(stored == 0);
+        [other, stored].map(|end| (&stops[..=index], end))
     });
-    let Some((end, (interval, used))) = found else { return false };
+    let found = attempts
+        .filter_map(|(stops, end)| {
+            Some((end, join(base, (kept, later.get(..end)?), stops, names, Purpose::Time)?))
+        })
+        .filter(|(_, joined)| joined.interval.complete_us() >= Some(complete_us_min))
+        .max_by_key(|(_, joined)| joined.interval.complete_us());
+    let Some((end, joined)) = found else { return false };
     documents.truncate(gap + end);
-    replace_end(documents, intervals, gap, interval, &used);
+    replace_end(documents, intervals, gap, joined);
     true
+}
+
+/// The last intervals of a chain, combined with stops.
+struct Joined<'a> {
+    interval: Interval,
+    /// The last stop of each node.
+    stops: Vec<&'a Backup>,
+    /// The nodes whose unbroken record ends at that stop, and the stop's moment.
+    stopped: BTreeMap<u32, u64>,
 }
 
 /// Replaces the documents from `cut` on by one that also contains the stops.
@@ -319,8 +415,7 @@ fn replace_end(
     documents: &mut Vec<Backup>,
     intervals: &mut Vec<Interval>,
     cut: usize,
-    interval: Interval,
-    stops: &[&Backup],
+    Joined { interval, stops, .. }: Joined<'_>,
 ) {
     let mut document = Backup::new(STOPS.to_owned());
     document.shards.extend(documents.drain(cut..).flat_map(|it| it.shards));
@@ -330,14 +425,15 @@ fn replace_end(
     intervals.push(interval);
 }
 
-/// One interval in place of `joined` that also contains the stops, and the stops that it uses. `None` unless it is
-/// complete for those `wanted` namespaces for which the last of `kept` is.
+/// One interval in place of `joined` that also contains the stops. `None` unless it is complete for those namespaces
+/// in `names` for which the last of `kept` is.
 fn join<'a>(
     base: &Interval,
     (kept, joined): (&[Interval], &[Interval]),
     stops: &'a [Backup],
-    wanted: fn(&Interval) -> Vec<StoredNamespace>,
-) -> Option<(Interval, Vec<&'a Backup>)> {
+    names: &[String],
+    purpose: Purpose,
+) -> Option<Joined<'a>> {
     let newest = stops.last()?.interval.as_ref()?;
     let (previous, next, instances) = match kept.last() {
         Some(last) => (last, last.next_position(), &last.instances),
@@ -361,12 +457,16 @@ fn join<'a>(
     });
     let ends: BTreeMap<u32, &Interval> = ends.collect();
     let histories: Vec<_> = parts.iter().map(|it| it.history.clone()).collect();
+    let anchor = base.anchor(&next.series).filter(|_| kept.is_empty());
+    let reopened = Vec::from_iter(parts.iter().filter_map(|it| Some(it.reopened_shards(anchor?))));
+    let missing = parts.iter().map(|it| &it.missing_shards).chain(&reopened);
     let mut interval = Interval {
         position: Position { sequence: parts.iter().map(|it| it.position.sequence).max()?, ..next },
         first: next.sequence,
         nodes: ends.keys().copied().collect(),
-        missing_shards: MissingShards::union(parts.iter().map(|it| &it.missing_shards)),
+        missing_shards: MissingShards::union(missing),
         instances: ends.keys().map(|node| (*node, instances[node])).collect(),
+        other_instances: BTreeMap::new(),
         opened: BTreeMap::new(),
         untimed: parts.iter().flat_map(|it| &it.untimed).copied().collect(),
         times: None,
@@ -379,7 +479,11 @@ fn join<'a>(
     let quorums = parts.iter().flat_map(|it| &it.quorums);
     quorums.for_each(|it| add_quorum(&mut interval.quorums, it.clone()));
 
-    let mut wanted = wanted(&interval);
+    let namespaces = match purpose {
+        Purpose::Latest => interval.namespaces(),
+        Purpose::Time => all_namespaces(&interval.history),
+    };
+    let mut wanted = narrow(namespaces, names);
     wanted.retain(|it| previous.check(std::slice::from_ref(it)).is_ok());
     let are_enough = |nodes: &BTreeSet<u32>| interval.check_both(previous, nodes, &wanted).is_ok();
     if by_node.is_empty() || wanted.is_empty() || !are_enough(&interval.nodes) {
@@ -388,17 +492,26 @@ fn join<'a>(
     // The interval is complete for as long as enough nodes were still recording.
     let recording = |time_us: u64| {
         let ends = ends.iter().filter(|(_, end)| end.complete_us() >= Some(time_us));
-        ends.map(|(node, _)| *node).collect()
+        let is_usable = |node: &u32| purpose == Purpose::Latest || !interval.untimed.contains(node);
+        ends.map(|(node, _)| *node).filter(is_usable).collect()
     };
     let ends_us = ends.values().filter_map(|end| end.complete_us());
     let complete_us = ends_us.filter(|time_us| are_enough(&recording(*time_us))).max();
-    let times = || parts.iter().filter_map(|it| it.times);
+    let times = || ends.values().filter_map(|it| it.times);
+    let began_us = times().map(|it| it.began_us).max();
     let times = complete_us.map(|complete_us| Times {
-        began_us: previous.times.map_or(0, |it| it.ended_us),
+        began_us: previous.times.map_or(began_us.unwrap_or(complete_us), |it| it.ended_us),
         complete_us,
         ended_us: times().map(|it| it.ended_us).max().unwrap_or(complete_us),
     });
-    Some((Interval { times, ..interval }, by_node.values().map(|(stop, _)| *stop).collect()))
+    let stopped = by_node.iter().filter_map(|(node, (stop, own))| {
+        std::ptr::eq(*ends.get(node)?, *own).then_some((*node, stop.moment))
+    });
+    Some(Joined {
+        interval: Interval { times, ..interval },
+        stops: by_node.values().map(|(stop, _)| *stop).collect(),
+        stopped: stopped.collect(),
+    })
 }
 
 /// Where the unbroken record of a node ends that begins with journal `next`: at its stop, or at the last of `joined`.

@@ -55,7 +55,10 @@ pub(crate) fn resume(
     }
     for name in series_of(node) {
         let dir = directory(node, &name, number);
-        node.update_backups(|health| health.progress.is_awaited = !is_standalone(node));
+        node.update_backups(|health| {
+            health.progress.is_awaited = !is_standalone(node);
+            health.progress.found.insert(name.clone());
+        });
         let Some(suspended) = read(node, &dir, number) else { continue };
         let journals = dir.join(JOURNAL_DIR);
         let resumed = std::fs::remove_file(dir.join(file_name(number)))
@@ -116,10 +119,12 @@ pub(crate) fn store_last_writes(node: &Node, timeout: Duration) {
     } else {
         STORE_TIMEOUT_MIN
     });
+    let may_store_empty = is_configured(node) && node.backups().progress.owns_target;
+    let (cluster, id) = (identity.cluster, identity.node.0);
+    let now = node.clock().wall_at(host_clocks().steady_us);
     if stopped.is_empty() {
         tracing::warn!("the last writes of this node are not archived: it has no complete journal");
-        if is_configured(node) && node.backups().progress.owns_target {
-            let (cluster, id, now) = (identity.cluster, identity.node.0, host_clocks().wall);
+        if may_store_empty {
             let store = async move |target| store_without_journal(&target, cluster, id, now).await;
             if let Err(error) = store_within(node, timeout, store) {
                 tracing::warn!(%error, "cannot record that in the target; a restore will not report it");
@@ -133,6 +138,10 @@ pub(crate) fn store_last_writes(node: &Node, timeout: Duration) {
             if series.store(&target).await? {
                 return Ok(());
             }
+        }
+        // The node may have archived elsewhere, as in the directory under a volume that was mounted late.
+        if may_store_empty {
+            store_without_journal(&target, cluster, id, now).await?;
         }
         Err(BackupError::Negative(format!("{target} does not contain this node's archive")))
     });

@@ -15,6 +15,7 @@ use annulus_backup::archive::INTERVAL;
 use annulus_backup::catalog::Catalog;
 use annulus_backup::cluster::monotonic_now;
 use annulus_backup::create::BackupOptions;
+use annulus_backup::internal::{is_awaiting_nodes, record_restart};
 use annulus_backup::loader::Loader;
 use annulus_backup::memory::Memory;
 use annulus_backup::schedule::{
@@ -31,7 +32,7 @@ use annulus_node::metadata::authority::Authority;
 use annulus_node::metadata::users::operators;
 use annulus_node::units::Size;
 use annulus_tuning::terminal::secret_file_name;
-use futures_util::future::{join, select};
+use futures_util::future::{join, join3, select};
 
 use crate::backup::attempts::{Attempts, Suspect};
 use crate::error::NodeError;
@@ -181,7 +182,7 @@ impl<'a> Scheduler<'a> {
             join(backing_up, archiving).await;
         };
         let open = || Target::open(&self.backups.target, key(self.backups)?, false);
-        let work = join(work, worker.run(&self.session, open));
+        let work = join3(self.record_restart(), work, worker.run(&self.session, open));
         // The archive's journals stay open when this node stops: the next node continues them.
         let is_abandoned = || self.node.backups().hang().is_some_and(|it| it > HANG_TIMEOUT);
         let leases =
@@ -338,6 +339,29 @@ impl<'a> Scheduler<'a> {
         }
     }
 
+    /// Until the archive has passed this node's last stop, only the node knows that it has accepted writes since.
+    async fn record_restart(&self) {
+        let Some(identity) = self.node.identity() else { return };
+        while !self.session.is_stopped() {
+            let progress = self.node.backups().progress;
+            if !progress.is_awaited || progress.found.is_empty() {
+                return;
+            }
+            let (session, id) = (&self.session, identity.node.0);
+            match async { record_restart(&self.plan()?.target, session, id, &progress.found).await }
+                .await
+            {
+                // A target that is not mounted yet seems to contain no stop.
+                Ok(()) if progress.owns_target => return,
+                Ok(()) => {}
+                Err(error) => {
+                    tracing::info!(%error, "cannot record the start of this node in the target; retrying");
+                }
+            }
+            wait(session, None, INTERVAL).await;
+        }
+    }
+
     async fn archive(&self) {
         if self.session.is_stopped() {
             return;
@@ -360,7 +384,7 @@ impl<'a> Scheduler<'a> {
             Err(_) if self.session.is_stopped() => attempts.end(),
             Err(error) => {
                 tracing::warn!(trouble = %error, "the archive is missing the final writes");
-                self.note_failure(attempts, !was_complete);
+                self.note_failure(attempts, !was_complete || is_awaiting_nodes(&self.session));
                 self.node.update_backups(|health| {
                     health.archived.get_or_insert(began);
                     health.archive_error =

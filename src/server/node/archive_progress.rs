@@ -18,6 +18,8 @@ pub(crate) struct ArchiveProgress {
     pub(crate) is_awaited: bool,
     /// The target was found to belong to this cluster, and not to an earlier one with the same ID.
     pub(crate) owns_target: bool,
+    /// The series that were on the node's drives at its start.
+    pub(crate) found: BTreeSet<String>,
     /// The series that were resumed.
     pub(crate) resumed: BTreeSet<String>,
     /// By series and shard: the suspended journals without writes. They can be stored even if their drive has failed.

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use super::*;
+use crate::support::server::create_namespace;
 use crate::support::volume::Volume;
 
 /// Waits until the archive has stored a step that began after this call.
@@ -195,4 +196,60 @@ fn last_writes_of_a_stopped_node_stay_restorable_after_it_loses_a_drive() {
     let advice = refusal.split('`').find(|it| it.starts_with("--backup")).unwrap();
     let restored = node.cli(&Vec::from_iter(restore.into_iter().chain(advice.split(' '))));
     assert_eq!(restored.expect_code(0).json()["keys"], 30, "{refusal}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn writes_of_a_node_that_restarts_and_crashes_are_not_omitted_silently() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let nodes = three_nodes(dir.path(), &target, None);
+    eventually("the nodes are ready", LONG, || nodes.iter().all(is_ready));
+    create_namespace(|| nodes[0].cli(&["ns", "create", "one", "--mode", "lww", "--w", "one"]));
+    await_archive(&nodes[0]);
+    put(&nodes[0], "quorum");
+    let stopped = Vec::from_iter(nodes.into_iter().map(|node| node.terminate().0));
+    let other = setup(dir.path(), "other").start();
+    let restore_one = |at: &str, name: &str| {
+        other.cli(&["restore", text(&target), "--at", at, "--ns", &format!("one={name}")])
+    };
+    let _ = restore_one("latest", "stopped").expect_code(0);
+
+    // These nodes only record journals, as they do for a separate archiving process.
+    let stops = documents(&target, "stops").len();
+    let [second, third] =
+        [1, 2].map(|it| stopped[it].clone().with("backup-archive", "false").start());
+    eventually("the starts are recorded", LONG, || documents(&target, "stops").len() == stops + 2);
+    let write = ["put", "k", "v", "--ns", "one"];
+    eventually("the key is written", LONG, || third.cli(&write).code == 0);
+    let _ = third.kill_nine();
+    second.terminate();
+    let refusal = restore_one("latest", "crashed").expect_code(1).stderr;
+    assert!(refusal.contains("stopped nodes"), "{refusal}");
+    assert_eq!(restored(&other, &target, "latest", "all"), ["quorum"]);
+}
+
+#[test]
+fn writes_that_went_to_another_target_are_not_omitted_silently() {
+    let dir = scratch();
+    let [target, away, wrong] = ["target", "away", "wrong"].map(|name| dir.path().join(name));
+    let node = archiving(setup(dir.path(), "a"), &target).start();
+    node.await_log("a backup was made");
+    let stopped = node.terminate().0;
+    // The volume is mounted only after the node has begun a new target in its place.
+    fs::rename(&target, &away).unwrap();
+    let node = stopped.start();
+    node.await_log("a backup was made");
+    put(&node, "k");
+    node.signal(libc::SIGSTOP);
+    fs::rename(&target, &wrong).unwrap();
+    fs::rename(&away, &target).unwrap();
+    node.signal(libc::SIGCONT);
+    node.terminate();
+    let other = setup(dir.path(), "other").start();
+    // On a slow host, the node may have made another backup.
+    match restore(&other, &target, "latest", "all").code {
+        0 => _ = other.cli(&["get", "k", "--ns", "all"]).expect_code(0),
+        code => assert_eq!(code, 1),
+    }
 }

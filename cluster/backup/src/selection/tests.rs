@@ -261,3 +261,24 @@ fn gap_before_the_backup_is_skipped_only_with_the_journals_that_were_open() {
         assert!(is_complete(0, edit, true) && !is_complete(1, edit, true));
     }
 }
+
+#[test]
+fn shard_that_reopened_its_series_after_the_backup_counts_as_missing() {
+    // Each is a node, and one of its three shards. Journal 1 lacks the node `absent`.
+    let is_complete = |reopened: &[(u32, usize)], absent| {
+        let with_three_shards =
+            |it: NodeReport| NodeReport { shards: vec![it.shards[0].clone(); 3], ..it };
+        let reports = ALL.map(|node| with_three_shards(report(node, time(4), time(5))));
+        let base = Interval::new(Position::new("backup".to_owned(), 1), &reports, 1_000);
+        let later = archive(1, |_, it| {
+            let mut it = with_three_shards(it);
+            for (_, shard) in reopened.iter().filter(|(node, _)| *node == it.node) {
+                it.shards[*shard].instance = 8;
+            }
+            Some(it).filter(|it| it.node != absent)
+        });
+        select(&base, &later, Point::Time(time(9))).unwrap().check(&namespaces()[..1]).is_ok()
+    };
+    assert!(is_complete(&[], 1) && is_complete(&[(2, 1), (3, 2)], 0));
+    assert!(!is_complete(&[(3, 2)], 1) && !is_complete(&[(2, 2), (3, 2)], 0));
+}

@@ -49,7 +49,8 @@ def check_node(program, dir):
     """The page of a real node agrees with /ready, and has its namespaces. Returns the page as served."""
     node = subprocess.Popen(
         [program, "serve", "--data-dir", f"{dir}/data", "--shards", "1", "--memory", "256MiB", "--spin", "0s",
-         "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"],
+         "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0",
+         "--disk-reserve", "4MiB"],
         stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
     try:
         ready = dict(re.findall(r"(\w+)=(\S+)", node.stdout.readline()))

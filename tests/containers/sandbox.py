@@ -26,6 +26,7 @@ SEARCH = "search shop.svc.cluster.local svc.cluster.local cluster.local\noptions
 FILTER = [sys.executable, "-B", str(Path(__file__).resolve().parents[1] / "without_io_uring.py")]
 # Several nodes share the test machine, and there is no cgroup to derive the memory from.
 SMALL_NODE = {
+    "ANNULUS_DISK_RESERVE": "4MiB",
     "ANNULUS_MEMORY": "256MiB",
     "ANNULUS_PARTITION_BITS": "8",
     "ANNULUS_SEGMENT_SIZE": "1MiB",

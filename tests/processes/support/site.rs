@@ -8,7 +8,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use super::hosts::Hosts;
-use super::server::{LONG_TIMEOUT, binary, eventually, scratch};
+use super::server::{DISK_RESERVE, LONG_TIMEOUT, binary, eventually, scratch};
 
 /// Reads a page of the manual. `path` is relative to the root of the repository.
 pub(crate) fn read_page(path: &str) -> String {
@@ -62,7 +62,7 @@ impl Site {
             std::env::var("PATH").unwrap_or_default()
         );
         command.current_dir(&home).env("HOME", home).env("PATH", path).stdin(Stdio::null());
-        command.envs([LONG_TIMEOUT]);
+        command.envs([LONG_TIMEOUT, ("ANNULUS_DISK_RESERVE", DISK_RESERVE)]);
         command
     }
 

@@ -56,6 +56,10 @@ class Policies(InRun):
         self.assertEqual(self.accepted_by("missing 'advisory database: a'"), set(Policy))
         self.assertEqual(self.accepted_by("has_released_data || missing 'advisory database: a'"), {Policy.ANYTHING})
 
+    def test_summary_repeats_the_end_of_a_failed_log(self) -> None:
+        summary = self.run_step("seq 100; false")[1].partition("== summary")[2]
+        self.assertRegex(summary, r"CPU\n89\n(?s:.*)\n100\n    see .* GiB free")
+
     def test_failure_is_never_a_skip(self) -> None:
         for command in "has_released_data || true; false", "false; has_released_data", "exit 77":
             self.assertEqual(self.accepted_by(command), set(), command)

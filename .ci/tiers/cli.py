@@ -9,6 +9,7 @@ import argparse
 import fcntl
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -28,6 +29,8 @@ LOGS = TARGET / "ci"
 # The lines of a log that the summary repeats.
 NOTABLE = re.compile(r"^(?:.*\*\*\* (?:MISSING|SKIPPED|WARNING)|FAILED: |test \S+ \.\.\. FAILED).*", re.MULTILINE)
 PANIC = re.compile(r"^thread .* panicked at .*\n.{0,300}", re.MULTILINE)
+# The summary repeats the end of a failed log without a panic.
+LAST_LINES = 12
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 
@@ -123,6 +126,7 @@ class Run:
         self.planned = 0
         self.resumed = 0
         self.results: list[Result] = []
+        self.free_bytes: dict[str, int] = {}
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -130,7 +134,10 @@ class Run:
         for result in sorted(self.results, key=lambda it: it.outcome is not Outcome.PASSED):
             print(result, *NOTABLE.findall(result.output)[:20], sep="\n    ")
             if not self.accepts(result):
-                print(*PANIC.findall(result.output)[:8], f"    see {LOGS / result.step.name}.log", sep="\n")
+                last_lines = [line[:300] for line in result.output.splitlines()[-LAST_LINES:]]
+                print(*PANIC.findall(result.output)[:8] or last_lines, sep="\n")
+                free_gib = self.free_bytes[result.step.name] / 2**30
+                print(f"    see {LOGS / result.step.name}.log; the disk had {free_gib:.1f} GiB free after this step")
         skipped = [result for result in self.results if result.outcome is Outcome.SKIPPED]
         if accepted := [result.step.name for result in skipped if self.accepts(result)]:
             print(f"Skipped in whole or in part, because this host lacks something: {', '.join(accepted)}")
@@ -158,6 +165,7 @@ class Run:
         planned = {step.name: step for step in steps}
 
         def report(result: Result) -> None:
+            self.free_bytes[result.step.name] = shutil.disk_usage(LOGS).free
             self.results.append(result)
             print(f"\n{result.output}\n== {result}", flush=True)
             self.record(planned[result.step.name], result.outcome)

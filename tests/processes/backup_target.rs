@@ -214,6 +214,12 @@ fn rebuilt_cluster_with_same_id_is_refused_and_deletes_nothing() {
     assert_eq!(new.status()["cluster"], real["cluster"]);
     assert!(back_up(&new, &target, &[]).expect_code(2).stderr.contains("backup transfer"));
     let _ = new.cli(&["backup", "transfer", text(&target)]).expect_code(0);
+    // The target is protected although its owner has made no backup yet.
+    let stopped = new.terminate().0;
+    let empty = start("empty");
+    assert!(back_up(&empty, &target, &[]).expect_code(2).stderr.contains("backup transfer"));
+    drop(empty);
+    let new = stopped.start();
     for _ in 0..2 {
         std::thread::sleep(Duration::from_millis(1_100));
         let _ = back_up(&new, &target, &["--keep", "1s"]).expect_code(0);

@@ -39,6 +39,8 @@ pub(super) struct ClusterInfo {
     pub(super) backups: BTreeMap<u32, BackupDetails>,
     /// Of the nodes that have replied.
     pub(super) directories: Directories,
+    /// The members that have not replied.
+    pub(super) missing_nodes: Vec<u32>,
     /// Whether most members have replied.
     pub(super) has_majority: bool,
     /// The shards that have lost their drive and not caught up yet.
@@ -106,6 +108,8 @@ impl ClusterInfo {
             younger_us: BTreeSet::new(),
             is_standalone,
         };
+        let members = status.nodes.iter().map(|row| row.id);
+        let missing_nodes = members.filter(|id| !directories.created_us.contains_key(id)).collect();
         let has_majority = 2 * directories.created_us.len() > status.nodes.len();
         let rebuilding = rebuilding_shards(&status);
         let damaged = status.details.iter().filter(|(_, it)| it.faults.contains(Fault::Damaged));
@@ -127,6 +131,7 @@ impl ClusterInfo {
             scheduler,
             backups,
             directories,
+            missing_nodes,
             has_majority,
             rebuilding,
             damaged,

@@ -9,7 +9,7 @@ use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{Catalog, Listing};
-use super::cluster::{ClusterInfo, short_id};
+use super::cluster::{ClusterInfo, Directories, short_id};
 use super::lock::{self, Lock};
 use super::manifest::{self, ARCHIVE, PARTIAL, StoredFile};
 use super::target::Target;
@@ -28,6 +28,33 @@ struct Marker {
     /// Backups of this ID that were begun earlier belong to a lost cluster. In microseconds since 2024.
     #[serde(default)]
     since_us: u64,
+    /// Identifies the owner until its first backup. Earlier releases do not store it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    recipient: Option<Recipient>,
+}
+
+/// The nodes of a cluster when the target was transferred to it.
+#[derive(Serialize, Deserialize)]
+struct Recipient {
+    directories: Directories,
+    missing_nodes: Vec<u32>,
+    /// In microseconds since 2024.
+    at_us: u64,
+}
+
+impl Marker {
+    fn new(cluster: &str) -> Marker {
+        Marker { version: VERSION, cluster: cluster.to_owned(), since_us: 0, recipient: None }
+    }
+
+    /// `None` if it is missing or damaged.
+    async fn load(target: &Target) -> Result<Option<Marker>> {
+        Ok(target.get(PATH).await?.and_then(|it| serde_json::from_slice(&it).ok()))
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("text and numbers")
+    }
 }
 
 /// The result of [`transfer`].
@@ -52,8 +79,8 @@ pub(super) async fn check(
         let reason = match cluster.directories.is_standalone {
             true => "this node is a copy that was opened with --standalone, and may lack data",
             false => {
-                "no running node has the data directory that it had at the last backup. If other nodes are \
-                 down or slow, try again when they reply. If this cluster has lost its data, restore it first"
+                "no running node has the data directory that it had at the last backup or transfer. If other \
+                 nodes are down or slow, try again when they reply. If this cluster has lost its data, restore it first"
             }
         };
         return Err(BackupError::Usage(format!(
@@ -66,22 +93,30 @@ pub(super) async fn check(
     Ok(has_marker)
 }
 
-/// Whether the newest backup with the cluster's ID is that of another cluster, and the target was not transferred since.
+/// Whether another cluster with the same ID has made the newest backup, or has received the target since.
 async fn is_rebuilt(target: &Target, cluster: &ClusterInfo, listing: &Listing) -> Result<bool> {
-    let Some(newest) = listing.of_cluster(&cluster.id).next_back() else { return Ok(false) };
-    let (now, earlier) = (&cluster.directories, &newest.directories);
-    // A minority may be the remainder of a lost cluster.
-    let was_absent = cluster.has_majority
-        && now.were_absent_from(earlier, &newest.missing_nodes, newest.begun_us);
-    Ok(now.is_other_cluster(earlier)
-        && !was_absent
-        && newest.begun_us >= owned_since(target).await?)
+    let differs_from = |earlier: &Directories, missing_nodes: &[u32], at_us: u64| {
+        let now = &cluster.directories;
+        // A minority may be the remainder of a lost cluster.
+        let was_absent =
+            cluster.has_majority && now.were_absent_from(earlier, missing_nodes, at_us);
+        now.is_other_cluster(earlier) && !was_absent
+    };
+    let marker = Marker::load(target).await?;
+    let since_us = marker.as_ref().map_or(0, |it| it.since_us);
+    if let Some(newest) = listing.of_cluster(&cluster.id).next_back()
+        && newest.begun_us >= since_us
+    {
+        return Ok(differs_from(&newest.directories, &newest.missing_nodes, newest.begun_us));
+    }
+    let marker = marker.filter(|it| it.cluster == cluster.id && !listing.backups.is_empty());
+    let recipient = marker.and_then(|it| it.recipient);
+    Ok(recipient.is_some_and(|it| differs_from(&it.directories, &it.missing_nodes, it.at_us)))
 }
 
 /// The time from which the backups with the owner's ID are the owner's, in microseconds since 2024.
 pub(super) async fn owned_since(target: &Target) -> Result<u64> {
-    let marker = target.get(PATH).await?.and_then(|it| serde_json::from_slice::<Marker>(&it).ok());
-    Ok(marker.map_or(0, |marker| marker.since_us))
+    Ok(Marker::load(target).await?.map_or(0, |marker| marker.since_us))
 }
 
 async fn check_id(target: &Target, cluster: &str, catalog: &Catalog) -> Result<bool> {
@@ -120,7 +155,7 @@ pub(super) async fn claim(target: &Target, cluster: &ClusterInfo, catalog: &Cata
     if check(target, cluster, catalog).await? {
         return Ok(());
     }
-    if target.put_new(PATH, encode(&cluster.id, 0)).await? {
+    if target.put_new(PATH, Marker::new(&cluster.id).encode()).await? {
         catalog.was_owned.set(true);
         return make_private(target, &cluster.id, catalog).await;
     }
@@ -158,15 +193,16 @@ pub fn transfer<'a>(
             },
             Err(error) => return Err(error),
         };
+        let recipient = Some(Recipient {
+            at_us: info.now_us(),
+            directories: info.directories,
+            missing_nodes: info.missing_nodes,
+        });
+        let marker = Marker { since_us, recipient, ..Marker::new(&cluster) };
         // The previous owner must not be in the middle of a backup.
-        Lock::take(target).await?.hold(target.put(PATH, encode(&cluster, since_us))).await?;
+        Lock::take(target).await?.hold(target.put(PATH, marker.encode())).await?;
         Ok(Transfer { cluster, previous })
     })
-}
-
-fn encode(cluster: &str, since_us: u64) -> Vec<u8> {
-    let marker = Marker { version: VERSION, cluster: cluster.to_owned(), since_us };
-    serde_json::to_vec(&marker).expect("text and numbers")
 }
 
 /// The cluster that the marker names.

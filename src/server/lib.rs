@@ -85,6 +85,8 @@ const MESH_CAPACITY: usize = 4096;
 /// A stop ends within 10 s: first the drain, which has its own limit, then closing the shards, which gets all
 /// the remaining time if the disk is slow.
 const STOP_TIMEOUT: Duration = Duration::from_millis(9_500);
+/// A stop waits this long for shards that are opening, if they have a journal of the archive.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Within this time after a stop begins the last writes are archived, or left to the next start.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Within this time after a stop begins the last log lines are written, however slow the log's reader is.
@@ -513,9 +515,7 @@ fn start_thread(
         .map_err(|error| ServeError::new(format!("cannot start a thread: {error}")))?
 }
 
-/// Drains all shards and waits for them. Not for one that is still opening: since this start it has
-/// acknowledged nothing, and to end it now is the same as a crash. The remaining log lines are written as far
-/// as the log's reader allows.
+/// Drains all shards and waits for them. The remaining log lines are written as far as the log's reader allows.
 #[expect(clippy::disallowed_methods, reason = "the main thread's own time")]
 fn finish(
     node: &Node,
@@ -542,6 +542,9 @@ fn finish(
     ended
 }
 
+/// A shard that is still opening has acknowledged nothing since this start, so it may end as in a crash. That would
+/// leave a gap in an archive, because opening appends to the commit log.
+#[expect(clippy::disallowed_methods, reason = "the main thread's own time")]
 fn drain(
     node: &Node,
     mut threads: Vec<(u32, Thread)>,
@@ -552,10 +555,18 @@ fn drain(
         let health = node.health().get(shard as usize);
         health.is_none_or(|health| health.phase() == Phase::Opening)
     };
-    threads.retain(|(shard, thread)| thread.is_finished() || !is_opening(*shard));
-    let mut problems = Vec::new();
+    let awaits_opening = node.identity().is_some()
+        && threads.iter().any(|(shard, _)| is_opening(*shard))
+        && archive::has_series(node);
+    let (mut problems, begun) = (Vec::new(), Instant::now());
     let mut watch = StopWatch::new(STOP_TIMEOUT);
-    while !threads.is_empty() && watch.tick(node) {
+    loop {
+        if !awaits_opening || begun.elapsed() >= OPENING_TIMEOUT {
+            threads.retain(|(shard, thread)| thread.is_finished() || !is_opening(*shard));
+        }
+        if threads.is_empty() || !watch.tick(node) {
+            break;
+        }
         if let Ok(MainEvent::Ended(shard, Err(what))) =
             receiver.recv_timeout(THREAD_CHECK_INTERVAL / 20)
         {

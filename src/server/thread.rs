@@ -281,10 +281,7 @@ pub(crate) async fn run(
         records: opened.log_replayed_records,
         bytes: opened.log_replayed_bytes,
     });
-    while node.is_provisional() {
-        if node.state() == State::Draining {
-            return Ok(());
-        }
+    while node.is_provisional() && node.state() != State::Draining {
         health.note_turn(runtime.now());
         pause(PROVISIONAL_PAUSE);
     }
@@ -316,7 +313,9 @@ pub(crate) async fn run(
         slice_us: u64::try_from(node.config().slice.as_micros()).unwrap_or(200),
     };
     runtime.stalls().start(Box::new(KernelProbe::new()), runtime.now());
-    host(&ring, &runtime, host_options, |now, completions| served.turn(now, completions)).await;
+    if !node.is_provisional() {
+        host(&ring, &runtime, host_options, |now, completions| served.turn(now, completions)).await;
+    }
     // It may have been reopened since the start: see the shard server's `revive`.
     let shard = served.server.shard().clone();
     tracing::debug!(shard = index, idle = served.server.is_idle(), "drained");

@@ -175,6 +175,11 @@ fn store_within(
     receiver.recv_timeout(timeout).unwrap_or(Err(BackupError::Failed(late)))
 }
 
+/// Whether this node has recorded journals for an archive.
+pub(crate) fn has_series(node: &Node) -> bool {
+    !series_of(node).is_empty()
+}
+
 /// The names of the archives' series on this node's drives.
 fn series_of(node: &Node) -> BTreeSet<String> {
     crate::snapshots::dirs_of(node).iter().flat_map(|dir| series_in(dir, BACKUP_PREFIX)).collect()

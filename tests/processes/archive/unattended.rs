@@ -253,3 +253,34 @@ fn writes_that_went_to_another_target_are_not_omitted_silently() {
         code => assert_eq!(code, 1),
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn stop_while_the_shards_open_leaves_no_gap() {
+    for drives in [&["a"][..], &["a", "b"]] {
+        let dir = scratch();
+        let target = dir.path().join("target");
+        let setup = archiving(crate::drives::on_drives(dir.path(), drives), &target);
+        let node = setup.start();
+        node.await_log("a backup was made");
+        crate::drives::fill(&node, 200);
+        node.terminate();
+        let boot_epoch = || fs::read(dir.path().join("a/LIFE")).unwrap();
+        for delay_ms in [0, 1, 2, 4, 8, 16, 32, 64, 128] {
+            let (last, mut node) = (boot_epoch(), setup.spawn());
+            while boot_epoch() == last {
+                assert_eq!(node.wait(Duration::ZERO), None, "{}", node.stderr());
+            }
+            std::thread::sleep(Duration::from_millis(delay_ms));
+            node.signal(libc::SIGTERM);
+            assert_eq!(node.wait(LONG).and_then(|it| it.code()), Some(0), "{}", node.stderr());
+        }
+        let node = setup.start();
+        node.await_ready();
+        put(&node, "last");
+        node.terminate();
+        assert_eq!(documents(&target, "backups").len(), 1, "a gap causes another backup");
+        let other = super::setup(dir.path(), "other").start();
+        assert_eq!(restored(&other, &target, "latest", "all").len(), 201);
+    }
+}

@@ -4,7 +4,7 @@
 //! to the nodes are replaced. `point_in_time.rs` restores from what is stored here and in `backup_target.rs`.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use annulus_backup::internal::Extent;
 use annulus_backup::interval::{Interval, NodeReport, Position};
@@ -18,6 +18,7 @@ use super::SimCluster;
 use super::archive_faults::RotationFaults;
 use super::backup_target::BackupTarget;
 use super::backups::Part;
+use super::host::journal_dir;
 use super::point_in_time::RestorePoint;
 use crate::checker::Violation;
 
@@ -177,7 +178,7 @@ impl SimCluster {
     fn parts(&self, name: &str) -> Vec<Part> {
         let members = self.member_numbers().into_iter().filter(|node| self.is_up(*node));
         let hosts = members.flat_map(|node| &self.nodes[node as usize].hosts);
-        hosts.filter_map(|host| Part::of(host, Path::new("journals").join(name))).collect()
+        hosts.filter_map(|host| Part::of(host, journal_dir(name))).collect()
     }
 
     /// Rotates one node after the other. Returns the shards that did, the replies by node, and how

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use annulus_backup::recorder::{Recorder, Rotated};
+use annulus_backup::recorder::{Recorder, Rotated, Suspended};
 use annulus_cluster::anti_entropy::{Census, PeerShard};
 use annulus_cluster::rebalance::plan::Rules;
 use annulus_cluster::{NodeId, Topology};
@@ -60,6 +60,13 @@ pub(super) type SimShard = Shard<SimDisk, SimRuntime>;
 type SimShardServer = ShardServer<SimDisk, SimRuntime>;
 /// Where a task stores its result.
 type Slot<T> = Rc<RefCell<Option<T>>>;
+/// The journals of a closed shard, by series.
+type SuspendedSeries = Vec<(String, Result<Suspended>)>;
+
+/// The directory of a series' journals.
+pub(super) fn journal_dir(series: &str) -> PathBuf {
+    Path::new("journals").join(series)
+}
 
 /// The state of the shard.
 enum Stage {
@@ -67,7 +74,7 @@ enum Stage {
     Opening(Slot<Result<(SimShard, Rc<SimServices>)>>),
     Up(Box<SimShardServer>),
     Draining(Box<SimShardServer>, Instant),
-    Closing(Slot<Result<()>>, SimShard),
+    Closing(Slot<Result<SuspendedSeries>>, SimShard),
 }
 
 /// A change of the shard's state.
@@ -140,6 +147,8 @@ pub(super) struct Host {
     pub(super) disk: SimDisk,
     stage: Stage,
     pub(super) recorder: Recorder<SimDisk, SimRuntime>,
+    /// Kept from a clean stop until the shard has opened.
+    suspended: SuspendedSeries,
     /// The services of its node, while the shard is up, and the change count of the schema that the
     /// shard server last received.
     services: Option<(Rc<SimServices>, u64)>,
@@ -186,6 +195,7 @@ impl Host {
             address,
             group,
             recorder: Recorder::new(runtime.clone()),
+            suspended: Vec::new(),
             runtime,
             disk,
             stage: Stage::Down,
@@ -304,6 +314,14 @@ impl Host {
         self.recorder.rotate(&shard, &schema, (name, dir), sequence).expect("one archiver")
     }
 
+    fn resume_journals(&mut self, shard: &SimShard, schema: &Schema) {
+        for (name, suspended) in std::mem::take(&mut self.suspended) {
+            let series = (&*name, &*journal_dir(&name));
+            // As in production, the archive then counts the node as missing.
+            let _ = suspended.and_then(|it| self.recorder.resume(shard, schema, series, it));
+        }
+    }
+
     pub(super) fn has_open_vote(&self) -> bool {
         self.services.as_ref().is_some_and(|(services, _)| services.has_open_vote())
     }
@@ -359,6 +377,10 @@ impl Host {
 
     /// Stops at once; tasks in progress are lost. Returns its connections.
     pub(super) fn end(&mut self, executor: &SimExecutor) -> Vec<ConnectionKey> {
+        self.suspended = match &self.stage {
+            Stage::Closing(slot, _) => slot.take().and_then(Result::ok).unwrap_or_default(),
+            _ => Vec::new(),
+        };
         (self.stage, self.services) = (Stage::Down, None);
         self.recorder = Recorder::new(self.runtime.clone());
         executor.kill_group(self.group);
@@ -391,6 +413,7 @@ impl Host {
                     Ok((shard, services)) => {
                         self.damaged_log.take_if(|it| *it == self.directory.created_us);
                         self.begin_boot(shard.recovered().0);
+                        self.resume_journals(&shard, &services.shared_schema());
                         let options = self.server_options(common, &services);
                         let mut server = ShardServer::new(shard, self.runtime.clone(), options);
                         server.set_schema(services.shared_schema());
@@ -413,10 +436,7 @@ impl Host {
                     }
                 }
             }
-            Stage::Closing(slot, _) => {
-                let closed = slot.borrow_mut().take()?;
-                Some(Change::Stopped(closed.is_ok()))
-            }
+            Stage::Closing(slot, _) => Some(Change::Stopped(slot.borrow().as_ref()?.is_ok())),
             Stage::Down | Stage::Up(_) | Stage::Draining(..) => None,
         }
     }
@@ -531,10 +551,12 @@ impl Host {
         drop(server);
         let slot = Slot::default();
         let (result_slot, closing) = (Rc::clone(&slot), shard.clone());
+        let recorder = std::mem::replace(&mut self.recorder, Recorder::new(self.runtime.clone()));
         self.runtime.spawn(Class::Foreground, async move {
             let closed = shard.close().await;
+            let suspended = recorder.suspend(&shard).await;
             drop(shard);
-            *result_slot.borrow_mut() = Some(closed);
+            *result_slot.borrow_mut() = Some(closed.map(|()| suspended));
         });
         (self.stage, self.timeout, self.dirty) = (Stage::Closing(slot, closing), None, false);
     }

@@ -247,6 +247,10 @@ fn serve_until_stopped(
         tracing::warn!(%error, "cannot change the CPU affinity of shard 0");
     }
     let has_peers = identity.has_peers();
+    // The node could not archive the writes of one shard if it stopped before the others had opened.
+    if archive::has_series(&node) {
+        node.set_provisional(true);
+    }
     node.set_identity(identity, Mesh::new(shards as usize, MESH_CAPACITY));
     if has_peers {
         addresses::start(&node).map_err(ServeError::new)?;

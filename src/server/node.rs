@@ -179,7 +179,7 @@ struct BootstrapState {
     awaits_location: AtomicBool,
     /// Whether this process has created the data directory from a list of several members.
     is_list_member: AtomicBool,
-    /// Whether the next start could still discard the data directory.
+    /// See [`Node::is_provisional`].
     is_provisional: AtomicBool,
 }
 
@@ -328,7 +328,7 @@ impl Node {
         }
     }
 
-    /// Whether the next start could still discard the data directory, so that no shard may serve.
+    /// Whether no shard may serve until all have opened, as when the next start could still discard the data directory.
     pub(super) fn is_provisional(&self) -> bool {
         self.bootstrap.is_provisional.load(Ordering::Acquire)
     }

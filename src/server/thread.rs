@@ -53,7 +53,7 @@ use crate::thread::turn::{Envelopes, Served, Waiting};
 /// throttled.
 const LONG_BYTES_MIN: usize = 16 << 20;
 
-/// Interval at which a shard of a new directory checks whether the others have opened.
+/// Interval at which a shard that may not serve alone checks whether the others have opened.
 const PROVISIONAL_PAUSE: Duration = Duration::from_millis(2);
 
 /// With fewer shards, bundling their heartbeats would save almost no messages.

@@ -269,13 +269,27 @@ impl Directories {
         }
         // A cluster that is bootstrapped from a list of members has the same ID each time. It is
         // recognized by having none of the directories, although nodes that join get greater IDs.
-        let (younger, earlier, now) = (&earlier.younger_us, &earlier.created_us, &self.created_us);
-        let is_kept = |(id, created_us): (&u32, &u64)| {
-            earlier.get(id) == Some(created_us) || younger.contains(&(*id, *created_us))
-        };
-        let ids = now.keys().next().zip(earlier.keys().next_back());
+        let ids = self.created_us.keys().next().zip(earlier.created_us.keys().next_back());
         ids.is_some_and(|(lowest, earlier_highest)| lowest <= earlier_highest)
-            && !now.iter().any(is_kept)
+            && !self.has_kept_any(earlier)
+    }
+
+    fn has_kept_any(&self, earlier: &Directories) -> bool {
+        self.created_us.iter().any(|(id, created_us)| {
+            earlier.created_us.get(id) == Some(created_us)
+                || earlier.younger_us.contains(&(*id, *created_us))
+        })
+    }
+
+    /// Whether all nodes have greater IDs than the members at `earlier`, but one was already in an `older` backup.
+    pub(super) fn only_seem_to_have_joined<'a>(
+        &self,
+        earlier: &Directories,
+        absent: &[u32],
+        mut older: impl Iterator<Item = &'a Directories>,
+    ) -> bool {
+        self.created_us.keys().next() > earlier.created_us.keys().chain(absent).max()
+            && older.any(|it| self.has_kept_any(it))
     }
 
     /// Whether each node either was an `absent` member with its present directory when `earlier` was recorded at `at_us`,
@@ -382,6 +396,17 @@ mod tests {
         assert!(!were_absent(&[(1, 50), (2, 50)], false), "node 2 had left");
         assert!(!were_absent(&[(1, 10), (3, 11)], false), "node 3 has another directory");
         assert!(!were_absent(&[(1, 10)], true));
+    }
+
+    #[test]
+    fn former_owner_with_greater_ids_is_not_taken_for_nodes_that_have_joined() {
+        let (former, owner) = (directories(&[(4, 10)], false), directories(&[(1, 20)], false));
+        let is_former = |now, absent| {
+            directories(now, false).only_seem_to_have_joined(&owner, absent, [&former].into_iter())
+        };
+        assert!(is_former(&[(4, 10), (5, 15)], &[]));
+        assert!(!is_former(&[(4, 30)], &[]), "it has joined the owner");
+        assert!(!is_former(&[(4, 10)], &[4]), "the target was transferred back while it was down");
     }
 
     #[test]

@@ -41,6 +41,11 @@ pub fn is_awaiting_nodes(session: &Session) -> bool {
     session.incomplete_since.get().is_some()
 }
 
+/// Whether the target belonged to another cluster with the same ID at the last check.
+pub fn is_of_namesake(catalog: &Catalog) -> bool {
+    catalog.is_of_namesake.get()
+}
+
 /// Records in the target that a node with these series on its drives has started again.
 pub async fn record_restart(
     target: &Target,

@@ -75,7 +75,9 @@ pub(super) async fn check(
     catalog: &Catalog,
 ) -> Result<bool> {
     let has_marker = check_id(target, &cluster.id, catalog).await?;
-    if is_rebuilt(target, cluster, &catalog.read(target).await?).await? {
+    let is_rebuilt = is_rebuilt(target, cluster, &catalog.read(target).await?).await?;
+    catalog.is_of_namesake.set(is_rebuilt);
+    if is_rebuilt {
         let reason = match cluster.directories.is_standalone {
             true => "this node is a copy that was opened with --standalone, and may lack data",
             false => {
@@ -95,23 +97,21 @@ pub(super) async fn check(
 
 /// Whether another cluster with the same ID has made the newest backup, or has received the target since.
 async fn is_rebuilt(target: &Target, cluster: &ClusterInfo, listing: &Listing) -> Result<bool> {
-    let differs_from = |earlier: &Directories, missing_nodes: &[u32], at_us: u64| {
-        let now = &cluster.directories;
-        // A minority may be the remainder of a lost cluster.
-        let was_absent =
-            cluster.has_majority && now.were_absent_from(earlier, missing_nodes, at_us);
-        now.is_other_cluster(earlier) && !was_absent
-    };
-    let marker = Marker::load(target).await?;
+    let marker = Marker::load(target).await?.filter(|it| it.cluster == cluster.id);
     let since_us = marker.as_ref().map_or(0, |it| it.since_us);
-    if let Some(newest) = listing.of_cluster(&cluster.id).next_back()
-        && newest.begun_us >= since_us
-    {
-        return Ok(differs_from(&newest.directories, &newest.missing_nodes, newest.begun_us));
-    }
-    let marker = marker.filter(|it| it.cluster == cluster.id && !listing.backups.is_empty());
-    let recipient = marker.and_then(|it| it.recipient);
-    Ok(recipient.is_some_and(|it| differs_from(&it.directories, &it.missing_nodes, it.at_us)))
+    let recipient = marker.and_then(|it| it.recipient).filter(|_| !listing.backups.is_empty());
+    let newest = listing.of_cluster(&cluster.id).next_back().filter(|it| it.begun_us >= since_us);
+    let (earlier, missing_nodes, at_us) = match (newest, &recipient) {
+        (Some(it), _) => (&it.directories, &it.missing_nodes, it.begun_us),
+        (None, Some(it)) => (&it.directories, &it.missing_nodes, it.at_us),
+        (None, None) => return Ok(false),
+    };
+    let now = &cluster.directories;
+    // A minority may be the remainder of a lost cluster.
+    let was_absent = cluster.has_majority && now.were_absent_from(earlier, missing_nodes, at_us);
+    let former = listing.of_cluster(&cluster.id).filter(|it| it.begun_us < since_us);
+    Ok((now.is_other_cluster(earlier) && !was_absent)
+        || now.only_seem_to_have_joined(earlier, missing_nodes, former.map(|it| &it.directories)))
 }
 
 /// The time from which the backups with the owner's ID are the owner's, in microseconds since 2024.

@@ -15,7 +15,7 @@ use annulus_backup::archive::INTERVAL;
 use annulus_backup::catalog::Catalog;
 use annulus_backup::cluster::monotonic_now;
 use annulus_backup::create::BackupOptions;
-use annulus_backup::internal::{is_awaiting_nodes, record_restart};
+use annulus_backup::internal::{is_awaiting_nodes, is_of_namesake, record_restart};
 use annulus_backup::loader::Loader;
 use annulus_backup::memory::Memory;
 use annulus_backup::schedule::{
@@ -216,6 +216,9 @@ impl<'a> Scheduler<'a> {
 
     /// `is_excused`: another node would probably have failed too.
     fn note_failure(&self, attempts: &Attempts, is_excused: bool) {
+        if is_of_namesake(&self.catalog) {
+            self.node.update_backups(|health| health.progress.owns_target = false);
+        }
         let suspect = if is_excused || !self.is_cluster_complete() {
             Suspect::Cluster
         } else {

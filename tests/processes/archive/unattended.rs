@@ -284,3 +284,26 @@ fn stop_while_the_shards_open_leaves_no_gap() {
         assert_eq!(restored(&other, &target, "latest", "all").len(), 201);
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn rebuilt_cluster_stores_no_stop_in_a_target_that_it_has_been_refused() {
+    let dir = scratch();
+    let [target, away, wrong] = ["target", "away", "wrong"].map(|name| dir.path().join(name));
+    let peer = format!("127.0.0.1:{}", free_ports(1, 1));
+    let start = |name| {
+        let setup = setup(dir.path(), name).with("peer-listen", &peer).with("join", &peer);
+        let node = archiving(setup, &target).start();
+        node.await_log("a backup was made");
+        node
+    };
+    let lost = start("lost");
+    put(&lost, "k");
+    lost.terminate();
+    fs::rename(&target, &away).unwrap();
+    let rebuilt = start("rebuilt");
+    fs::rename(&target, &wrong).and_then(|()| fs::rename(&away, &target)).unwrap();
+    eventually("the target is refused", LONG, || rebuilt.stderr().contains("with the same ID"));
+    rebuilt.terminate();
+    assert_eq!(restored(&setup(dir.path(), "other").start(), &target, "latest", "all"), ["k"]);
+}

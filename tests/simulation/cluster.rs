@@ -224,6 +224,14 @@ fn restores_to_random_times_contain_acknowledged_writes() {
     assert!(checked > 150 && checked > 2 * refused, "{checked} {refused}");
 }
 
+/// One node has lost its disks, and another stops and starts between two steps.
+#[test]
+#[ignore = "slow"]
+fn clean_restart_leaves_no_gap_in_the_archive() {
+    let stats = ClusterScenario::draw_with_archive(1_886_886_060_700_096).run();
+    assert!(stats.unwrap_or_else(|found| panic!("{found}")).restores.0 > 0);
+}
+
 /// Disables a rule.
 type Without = fn(&mut ClusterOptions);
 

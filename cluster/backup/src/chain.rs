@@ -183,17 +183,15 @@ impl Chain {
             return Ok(());
         }
         let (stops, lost) = stops::load_all(target, backup, heads).await?;
-        let passed = self
-            .intervals
-            .iter()
-            .rposition(Interval::is_complete)
-            .map(|it| self.documents[it].moment);
-        let mut lost = lost.filter(|it| it.moment > passed.unwrap_or(0).max(backup.moment));
+        let passed = self.intervals.iter().rposition(Interval::is_complete);
+        let passed_moment = passed.map_or(0, |it| self.documents[it].moment);
+        let mut lost = lost.filter(|it| it.moment > passed_moment.max(backup.moment));
         if heads.is_empty() && lost.is_none() {
             let found = stops::find_loss(target, &stops, &self.next_positions(base), end).await?;
             lost = found.map(|error| LostStop { moment: u64::MAX, error });
         }
-        self.last_stopped_write = stops::last_write(&stops).filter(|it| *it > backup.moment);
+        let last_write = stops::last_write(&stops, base, passed.map(|it| &self.intervals[it]));
+        self.last_stopped_write = last_write.filter(|it| *it > backup.moment);
         let added = stops::complete(
             &mut self.documents,
             &mut self.intervals,
@@ -230,9 +228,8 @@ impl Chain {
         gap: usize,
         complete_us_min: u64,
     ) -> Result<bool> {
-        let Some(base) = backup.interval.as_ref().filter(|_| gap < self.intervals.len()) else {
-            return Ok(false);
-        };
+        let is_open = gap < self.intervals.len() || !self.ends_with_stops();
+        let Some(base) = backup.interval.as_ref().filter(|_| is_open) else { return Ok(false) };
         let (stops, _) = stops::load_all(target, backup, &[]).await?;
         self.has_replaced_gap = stops::end_at_gap(
             &mut self.documents,
@@ -249,7 +246,11 @@ impl Chain {
     /// Whether the chain ends with stops that contain the latest state.
     pub(super) fn ends_with_latest_stops(&self) -> bool {
         let is_refused = self.has_lost_end || self.has_unused_stops || self.has_replaced_gap;
-        !is_refused && self.documents.last().is_some_and(|it| it.name == stops::STOPS)
+        !is_refused && self.ends_with_stops()
+    }
+
+    fn ends_with_stops(&self) -> bool {
+        self.documents.last().is_some_and(|it| it.name == stops::STOPS)
     }
 
     /// The journals that may continue the chain after the backup `base`.

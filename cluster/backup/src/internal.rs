@@ -46,6 +46,15 @@ pub fn is_of_namesake(catalog: &Catalog) -> bool {
     catalog.is_of_namesake.get()
 }
 
+/// The series with which the cluster's archive ends.
+pub async fn current_series(
+    target: &Target,
+    cluster: u128,
+    now: WallMicros,
+) -> Result<Option<String>> {
+    stops::current_series(target, &format!("{cluster:032x}"), now).await
+}
+
 /// Records in the target that a node with these series on its drives has started again.
 pub async fn record_restart(
     target: &Target,

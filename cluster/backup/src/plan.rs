@@ -326,7 +326,7 @@ pub(super) async fn plan_found(
             None => Err(name_last_complete_state(target, &cluster, refusal).await?),
         };
     }
-    let plan = match plan_from(target, backup, whole_chain, options).await {
+    let mut plan = match plan_from(target, backup, whole_chain, options).await {
         Ok(plan) => plan,
         // This backup may lack other replicas than the next step of the archive does.
         Err(UnusableBackup::EndsEarly { error, reached_us, is_final: false })
@@ -356,6 +356,13 @@ pub(super) async fn plan_found(
         && older.covers(plan.time_us + 1)
     {
         return Ok(older);
+    }
+    // Later stops of the same nodes may hide earlier ones that are complete.
+    if let Writes::Journals(chain, _) = &mut plan.writes
+        && chain.end_at_gap(target, &plan.backup, chain.intervals.len(), plan.time_us).await?
+    {
+        plan.time_us =
+            chain.intervals.last().and_then(Interval::complete_us).unwrap_or(plan.time_us);
     }
     Err(BackupError::Negative(format!(
         "cannot restore the latest state: stopped nodes may have later writes, but too few of them have stored those \
@@ -465,16 +472,19 @@ async fn plan_from(
             || chain.has_lost_end
             || chain.is_followed(target, &backup.cluster, |_| true).await?
         {
-            // An unknown namespace is reported first, unless lost files may contain it.
-            if chain.damage.is_none() {
-                drop(select_complete(base, &chain.intervals[..count], options)?);
-            }
             let refusal = use_stops(target, &backup, &mut chain, options, refusal).await?;
             return Err(explain(&refusal, &backup, &chain, options));
         }
         chain.has_unused_stops |= chain.has_stopped_writes_in_gap(count);
     }
-    let selected = match select_complete(base, &chain.intervals[..count], options)? {
+    let selected = select_complete(base, &chain.intervals[..count], options).map_err(|unknown| {
+        match chain.has_unused_stops {
+            true => unknown
+                .with_advice("stopped nodes may have later namespaces that the archive lacks"),
+            false => unknown,
+        }
+    });
+    let selected = match selected? {
         Err(refusal) if matches!(point, Point::Time(_)) => {
             let refusal = use_stops(target, &backup, &mut chain, options, refusal).await?;
             count = chain.intervals.len();

@@ -183,12 +183,20 @@ pub(super) async fn record_restart(
     let Some(stop) = load_intact(target, &entry).await? else { return Ok(()) };
     let own = stop.interval.as_ref().map(|it| &it.position.series);
     let Some(own) = own.filter(|it| series.contains(*it)) else { return Ok(()) };
-    let next = heads::next_position(target, &stop.cluster, stop.wall().0).await?;
-    if next.is_none_or(|next| next.series != *own) {
+    if current_series(target, &stop.cluster, stop.wall()).await?.as_ref() != Some(own) {
         return Ok(());
     }
     // The clock is often wrong just after a start.
     store_stop(target, node, &new_stop(&stop.cluster, node, stop.moment.saturating_add(1))).await
+}
+
+/// The series with which the cluster's archive ends.
+pub(super) async fn current_series(
+    target: &Target,
+    cluster: &str,
+    now: WallMicros,
+) -> Result<Option<String>> {
+    Ok(heads::next_position(target, cluster, now.0).await?.map(|next| next.series))
 }
 
 async fn store_stop(target: &Target, node: u32, stop: &Backup) -> Result<()> {
@@ -207,9 +215,23 @@ fn parse_name(name: &str) -> Option<(u64, u32)> {
     Some((u64::from_str_radix(moment, 16).ok()?, node.parse().ok()?))
 }
 
-/// The moment of the last stop whose node may have acknowledged writes that the archive lacked then.
-pub(super) fn last_write(stops: &[Backup]) -> Option<u64> {
-    stops.iter().filter(|it| it.has_files() || it.interval.is_none()).map(|it| it.moment).max()
+/// The moment of the last stop whose node may have acknowledged writes that the archive lacked then. `passed` is the
+/// last complete interval after the backup `base`.
+pub(super) fn last_write(
+    stops: &[Backup],
+    base: &Interval,
+    passed: Option<&Interval>,
+) -> Option<u64> {
+    let has_lost_journal = |own: &Interval| {
+        let anchored = || base.anchor(&own.position.series).map(|it| &it.instances);
+        let earlier = passed.map(|it| &it.instances).or_else(anchored);
+        own.instances
+            .iter()
+            .any(|(node, now)| earlier.and_then(|it| it.get(node)).is_some_and(|it| it != now))
+    };
+    let may_have_writes =
+        |stop: &&Backup| stop.has_files() || stop.interval.as_ref().is_none_or(has_lost_journal);
+    stops.iter().filter(may_have_writes).map(|it| it.moment).max()
 }
 
 /// A stop that is missing or damaged. The sweep deletes stops too, but only those that the archive has passed.
@@ -369,7 +391,8 @@ pub(super) fn complete(
 }
 
 /// Ends a chain with the stops that were stored before its interval `gap` became a gap, as when the stopped nodes
-/// returned without a drive. Returns false, and changes nothing, if they do not reach `complete_us_min`.
+/// returned without a drive. `gap` may also be the number of intervals. Returns false, and changes nothing, if the stops
+/// do not reach `complete_us_min`.
 pub(super) fn end_at_gap(
     documents: &mut Vec<Backup>,
     intervals: &mut Vec<Interval>,

@@ -15,6 +15,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use annulus_backup::BackupError;
+use annulus_backup::internal::current_series;
 use annulus_backup::recorder::Recorder;
 use annulus_backup::stops::{StoppedNode, store_without_journal};
 use annulus_backup::target::Target;
@@ -119,16 +120,24 @@ pub(crate) fn store_last_writes(node: &Node, timeout: Duration) {
     } else {
         STORE_TIMEOUT_MIN
     });
-    let may_store_empty = is_configured(node) && node.backups().progress.owns_target;
     let (cluster, id) = (identity.cluster, identity.node.0);
     let now = node.clock().wall_at(host_clocks().steady_us);
+    // A node whose shards have not all opened has accepted no write, so its previous stop still holds.
+    let may_store_empty = is_configured(node)
+        && !node.is_provisional()
+        && (progress.owns_target || !(is_standalone(node) || progress.found.is_empty()));
+    let store_empty = async move |target: Target| {
+        // Just after a start, only a series proves that the target is not that of another cluster with the same ID.
+        let is_own = progress.owns_target
+            || current_series(&target, cluster, now)
+                .await?
+                .is_some_and(|it| progress.found.contains(&it));
+        if is_own { store_without_journal(&target, cluster, id, now).await } else { Ok(()) }
+    };
     if stopped.is_empty() {
         tracing::warn!("the last writes of this node are not archived: it has no complete journal");
-        if may_store_empty {
-            let store = async move |target| store_without_journal(&target, cluster, id, now).await;
-            if let Err(error) = store_within(node, timeout, store) {
-                tracing::warn!(%error, "cannot record that in the target; a restore will not report it");
-            }
+        if may_store_empty && let Err(error) = store_within(node, timeout, store_empty) {
+            tracing::warn!(%error, "cannot record that in the target; a restore will not report it");
         }
         return;
     }
@@ -140,10 +149,11 @@ pub(crate) fn store_last_writes(node: &Node, timeout: Duration) {
             }
         }
         // The node may have archived elsewhere, as in the directory under a volume that was mounted late.
+        let refusal = format!("{target} does not contain this node's archive");
         if may_store_empty {
-            store_without_journal(&target, cluster, id, now).await?;
+            store_empty(target).await?;
         }
-        Err(BackupError::Negative(format!("{target} does not contain this node's archive")))
+        Err(BackupError::Negative(refusal))
     });
     match stored {
         Ok(()) if lacks_shards => {

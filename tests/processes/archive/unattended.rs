@@ -307,3 +307,29 @@ fn rebuilt_cluster_stores_no_stop_in_a_target_that_it_has_been_refused() {
     rebuilt.terminate();
     assert_eq!(restored(&setup(dir.path(), "other").start(), &target, "latest", "all"), ["k"]);
 }
+
+#[test]
+#[ignore = "slow"]
+fn writes_before_a_crash_are_not_omitted_silently_after_a_short_run() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let nodes = three_nodes(dir.path(), &target, None);
+    eventually("the nodes are ready", LONG, || nodes.iter().all(is_ready));
+    await_step(&nodes[0]);
+    put(&nodes[0], "k");
+    nodes.iter().for_each(|node| node.signal(libc::SIGSTOP));
+    let crashed = Vec::from_iter(nodes.into_iter().map(Server::kill_nine));
+    for setup in crashed {
+        let mut node = setup.spawn();
+        // No node reaches a majority.
+        node.await_log("serving");
+        node.signal(libc::SIGTERM);
+        assert_eq!(node.wait(LONG).and_then(|it| it.code()), Some(0));
+    }
+    let other = setup(dir.path(), "other").start();
+    // On a slow host, another step may have been stored before the crash.
+    match restore(&other, &target, "latest", "all").code {
+        0 => _ = other.cli(&["get", "k", "--ns", "all"]).expect_code(0),
+        code => assert_eq!(code, 1),
+    }
+}

@@ -81,14 +81,12 @@ impl Fixture {
         let (target, name) = (open_target(dir.path(), true), "2026-01-01T00-00-00Z".to_owned());
         let backup = document(name, Position::new("backup".to_owned(), 1), &ALL, (4, 5));
         backup.store(&target, BACKUPS).await.unwrap();
-        for (sequence, nodes) in (0u64..).zip([&[][..]].iter().chain(steps)) {
-            let (position, ended) = (Position::new(SERIES.to_owned(), sequence), 10 * sequence);
-            let name = format!("{:016x}", moment(ended));
-            let step = document(name, position, nodes, (ended.saturating_sub(10), ended));
-            heads::store(&target, ARCHIVE, heads::ARCHIVE_HEAD, &step).await.unwrap();
-        }
         std::fs::create_dir(dir.path().join(JOURNAL_DIR)).unwrap();
-        Fixture { dir, target, backup, adjust: |_| {} }
+        let fixture = Fixture { dir, target, backup, adjust: |_| {} };
+        for (sequence, nodes) in (0..).zip([&[][..]].iter().chain(steps)) {
+            fixture.add_step(sequence, nodes, true).await;
+        }
+        fixture
     }
 
     /// Replaces the backup with one that ends at this second.
@@ -112,7 +110,7 @@ impl Fixture {
 
     async fn add_step(&self, sequence: u64, nodes: &[u32], is_timed: bool) {
         let (position, ended) = (Position::new(SERIES.to_owned(), sequence), 10 * sequence);
-        let shards = |_| vec![ShardReport { is_timed, ..report(ended - 10, ended) }];
+        let shards = |_| vec![ShardReport { is_timed, ..report(ended.saturating_sub(10), ended) }];
         let name = format!("{:016x}", moment(ended));
         let step = document_of_shards(name, position, nodes, ended, shards);
         heads::store(&self.target, ARCHIVE, heads::ARCHIVE_HEAD, &step).await.unwrap();
@@ -709,5 +707,66 @@ fn stops_stay_restorable_when_the_archive_continues_with_a_gap() {
         }
         sweep(target, &backup.cluster, &position, 3, moment(40)).await.unwrap();
         assert_eq!(list(target, STOPS).await.unwrap().len(), 1, "no backup precedes the others");
+    });
+}
+
+#[test]
+fn stops_stay_restorable_after_a_cluster_with_the_same_id_has_received_the_target() {
+    run(async {
+        for has_new_series in [false, true] {
+            let fixture = Fixture::new(&[&ALL]).await;
+            fixture.stop(1, 2, 12).await;
+            fixture.stop(2, 2, 14).await;
+            fixture.stop_instance(1, 8, 3, 32).await;
+            fixture.stop_instance(2, 8, 3, 34).await;
+            if has_new_series {
+                let position = Position::new("archive-2".to_owned(), 1);
+                let step = document(format!("{:016x}", moment(60)), position, &ALL, (50, 60));
+                heads::store(&fixture.target, ARCHIVE, heads::ARCHIVE_HEAD, &step).await.unwrap();
+            }
+            let (target, backup) = (&fixture.target, &fixture.backup);
+            assert_eq!(crate::chain::reach(target, backup).await, Ok(Some(time(12))));
+            let refusal = fixture.latest().await.unwrap_err().to_string();
+            assert!(refusal.contains(&format!("`--at {}`", format_time(time(12)))), "{refusal}");
+            for (second, is_restored) in [(12, true), (13, false)] {
+                let options = RestoreOptions::new(None, Point::Time(time(second)), Vec::new());
+                assert_eq!(plan(target, &options).await.is_ok(), is_restored, "{second}");
+            }
+        }
+    });
+}
+
+#[test]
+fn stop_without_writes_shows_that_its_node_has_lost_a_journal() {
+    run(async {
+        for (steps, complete) in [(&[][..], 5), (&[&ALL[..]], 10), (&[&ALL, &[]], 10)] {
+            for instance in [7, 8] {
+                let fixture = Fixture::new(steps).await;
+                let report = ShardReport { instance, ..report(20, 22) };
+                let open = SuspendedJournal { sequence: 3, report, files: Vec::new() };
+                let moment = moment(22);
+                let shard =
+                    Suspended { log_end: 0, created_us: 0, moment, ended: Vec::new(), open };
+                let shards = vec![Some((fixture.dir.path().to_owned(), shard))];
+                let stopped = StoppedNode::new(1, 1, SERIES.to_owned(), instance, shards);
+                assert!(stopped.store(&fixture.target).await.unwrap());
+                let latest = fixture.latest().await.ok();
+                assert_eq!(latest, (instance == 7).then(|| time(complete)), "{steps:?}");
+            }
+        }
+    });
+}
+
+#[test]
+fn namespace_that_may_have_been_created_in_a_gap_is_not_only_reported_as_unknown() {
+    run(async {
+        let names = vec![("new".to_owned(), "new".to_owned())];
+        let options = RestoreOptions::new(None, Point::Latest, names);
+        for (steps, cause) in [(&[&ALL[..], &[], &ALL][..], "gap"), (&[&ALL], "stopped nodes")] {
+            let fixture = Fixture::new(steps).await;
+            fixture.stop_without_journal(1, 12).await;
+            let refusal = plan(&fixture.target, &options).await.err().unwrap().to_string();
+            assert!(refusal.contains(cause) && refusal.contains("`new`"), "{refusal}");
+        }
     });
 }

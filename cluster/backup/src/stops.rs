@@ -35,7 +35,7 @@ use super::recorder::{Rotated, Suspended};
 use super::retention::earliest_moment;
 use super::session::Session;
 use super::target::Target;
-use super::{BackupError, Result};
+use super::{BackupError, Result, marker};
 
 pub(super) const STOPS: &str = "stops";
 /// Journal files that are stored at once. Each has about 4 MiB.
@@ -150,8 +150,8 @@ impl StoppedNode {
     }
 }
 
-/// Stores the stop of a node that has no journal, if the target has an archive of its cluster. The caller has checked
-/// that the target belongs to that cluster.
+/// Stores the stop of a node that has no journal, if its cluster has written to the target. The caller has checked
+/// that the target does not belong to another cluster with the same ID.
 #[doc(hidden)]
 pub fn store_without_journal(
     target: &Target,
@@ -161,7 +161,10 @@ pub fn store_without_journal(
 ) -> BoxFuture<'_, Result<()>> {
     Box::pin(async move {
         let cluster = format!("{cluster:032x}");
-        if heads::next_position(target, &cluster, now.0).await?.is_none() {
+        // A backup can precede the first step of the archive.
+        if current_series(target, &cluster, now).await?.is_none()
+            && marker::read(target).await?.as_ref() != Some(&cluster)
+        {
             return Ok(());
         }
         store_stop(target, node, &new_stop(&cluster, node, Timestamp::new(now, 0).0)).await
@@ -229,9 +232,14 @@ pub(super) fn last_write(
             .iter()
             .any(|(node, now)| earlier.and_then(|it| it.get(node)).is_some_and(|it| it != now))
     };
-    let may_have_writes =
-        |stop: &&Backup| stop.has_files() || stop.interval.as_ref().is_none_or(has_lost_journal);
-    stops.iter().filter(may_have_writes).map(|it| it.moment).max()
+    let is_later =
+        |it: &&Backup| may_have_writes(it) || it.interval.as_ref().is_some_and(has_lost_journal);
+    stops.iter().filter(is_later).map(|it| it.moment).max()
+}
+
+/// Whether the stop contains writes, or its node had no journal.
+pub(super) fn may_have_writes(stop: &Backup) -> bool {
+    stop.has_files() || stop.interval.is_none()
 }
 
 /// A stop that is missing or damaged. The sweep deletes stops too, but only those that the archive has passed.

@@ -201,6 +201,7 @@ impl<'a> Scheduler<'a> {
                 | was_unusable
             {
                 error = async { self.plan()?.probe().await }.await.err().map(|it| it.to_string());
+                self.note_owner();
             }
             if let Some(error) = error.as_ref().filter(|_| !was_unusable) {
                 tracing::warn!(
@@ -216,9 +217,7 @@ impl<'a> Scheduler<'a> {
 
     /// `is_excused`: another node would probably have failed too.
     fn note_failure(&self, attempts: &Attempts, is_excused: bool) {
-        if is_of_namesake(&self.catalog) {
-            self.node.update_backups(|health| health.progress.owns_target = false);
-        }
+        self.note_owner();
         let suspect = if is_excused || !self.is_cluster_complete() {
             Suspect::Cluster
         } else {
@@ -231,6 +230,10 @@ impl<'a> Scheduler<'a> {
         } else if attempts.fail(monotonic_now(), suspect) {
             self.node.update_backups(|health| health.yielded_us = Some(host_clocks().wall.0));
         }
+    }
+
+    fn note_owner(&self) {
+        self.node.update_backups(|it| it.progress.owns_target &= !is_of_namesake(&self.catalog));
     }
 
     fn is_cluster_complete(&self) -> bool {

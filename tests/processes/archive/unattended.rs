@@ -7,6 +7,14 @@ use super::*;
 use crate::support::server::create_namespace;
 use crate::support::volume::Volume;
 
+fn assert_restored_or_refused(dir: &Path, target: &Path, key: &str) {
+    let other = setup(dir, "other").start();
+    match restore(&other, target, "latest", "all").code {
+        0 => _ = other.cli(&["get", key, "--ns", "all"]).expect_code(0),
+        code => assert_eq!(code, 1),
+    }
+}
+
 /// Waits until the archive has stored a step that began after this call.
 fn await_archive(node: &Server) {
     let step = || node.status()["nodes"][0]["archived"][1].as_u64();
@@ -246,12 +254,8 @@ fn writes_that_went_to_another_target_are_not_omitted_silently() {
     fs::rename(&away, &target).unwrap();
     node.signal(libc::SIGCONT);
     node.terminate();
-    let other = setup(dir.path(), "other").start();
     // On a slow host, the node may have made another backup.
-    match restore(&other, &target, "latest", "all").code {
-        0 => _ = other.cli(&["get", "k", "--ns", "all"]).expect_code(0),
-        code => assert_eq!(code, 1),
-    }
+    assert_restored_or_refused(dir.path(), &target, "k");
 }
 
 #[test]
@@ -305,7 +309,9 @@ fn rebuilt_cluster_stores_no_stop_in_a_target_that_it_has_been_refused() {
     fs::rename(&target, &wrong).and_then(|()| fs::rename(&away, &target)).unwrap();
     eventually("the target is refused", LONG, || rebuilt.stderr().contains("with the same ID"));
     rebuilt.terminate();
-    assert_eq!(restored(&setup(dir.path(), "other").start(), &target, "latest", "all"), ["k"]);
+    assert_eq!(documents(&target, "stops").len(), 1, "only the lost node has stored one");
+    // The archive of a new list of members may not have begun before that stop.
+    assert_restored_or_refused(dir.path(), &target, "k");
 }
 
 #[test]
@@ -326,10 +332,6 @@ fn writes_before_a_crash_are_not_omitted_silently_after_a_short_run() {
         node.signal(libc::SIGTERM);
         assert_eq!(node.wait(LONG).and_then(|it| it.code()), Some(0));
     }
-    let other = setup(dir.path(), "other").start();
     // On a slow host, another step may have been stored before the crash.
-    match restore(&other, &target, "latest", "all").code {
-        0 => _ = other.cli(&["get", "k", "--ns", "all"]).expect_code(0),
-        code => assert_eq!(code, 1),
-    }
+    assert_restored_or_refused(dir.path(), &target, "k");
 }

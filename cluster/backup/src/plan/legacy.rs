@@ -16,7 +16,7 @@ use crate::manifest::{Backup, format_time, list_archive, load};
 use crate::nodes::name_nodes;
 use crate::selection::Point;
 use crate::target::Target;
-use crate::{BackupError, Result};
+use crate::{BackupError, Result, stops};
 
 /// Timestamps that are further ahead of the archiver's clock do not tell the time, in microseconds.
 const LEAD_US_MAX: u64 = 2_000_000;
@@ -72,7 +72,7 @@ pub(super) async fn plan(
     })
 }
 
-/// Whether the archive has documents with files after this one.
+/// Whether the archive has documents with files after this one, or a node has stopped with later writes.
 async fn has_later_writes(target: &Target, last: &Backup) -> Result<bool> {
     for entry in list_archive(target).await?.iter().filter(|it| it.moment() > Some(last.moment)) {
         match load(target, entry).await {
@@ -81,7 +81,8 @@ async fn has_later_writes(target: &Target, last: &Backup) -> Result<bool> {
             Err(error) => return Err(error),
         }
     }
-    Ok(false)
+    let (stops, _) = stops::load_all(target, last, &[]).await?;
+    Ok(stops.iter().any(|it| it.moment > last.moment && stops::may_have_writes(it)))
 }
 
 /// Why the archive of an earlier release cannot restore a state. Times are in microseconds since 2024.

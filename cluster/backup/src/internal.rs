@@ -46,13 +46,15 @@ pub fn is_of_namesake(catalog: &Catalog) -> bool {
     catalog.is_of_namesake.get()
 }
 
-/// The series with which the cluster's archive ends.
-pub async fn current_series(
+/// Stores the stop of a node that has crashed, and has not checked the target since. The node is identified by its ID,
+/// the creation time of its directory, and the series on its drives.
+pub async fn record_crash(
     target: &Target,
     cluster: u128,
-    now: WallMicros,
-) -> Result<Option<String>> {
-    stops::current_series(target, &format!("{cluster:032x}"), now).await
+    node: (u32, u64),
+    series: &BTreeSet<String>,
+) -> Result<()> {
+    stops::record_crash(target, &format!("{cluster:032x}"), node, series).await
 }
 
 /// Records in the target that a node with these series on its drives has started again.

@@ -26,6 +26,7 @@ use flate2::write::GzEncoder;
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
+use super::catalog::Catalog;
 use super::coverage::MissingShards;
 use super::heads::{self, Head};
 use super::history::{StoredNamespace, add_quorum, all_namespaces, combine};
@@ -172,15 +173,14 @@ pub fn store_without_journal(
 }
 
 /// Records that a node runs again, so that no restore takes its last stop for its end. `series` are those on its drives:
-/// a new cluster can have the same ID and nodes, but not the same series.
+/// an empty cluster can have the same ID and nodes, but not the same series.
 pub(super) async fn record_restart(
     target: &Target,
     session: &Session,
     node: u32,
     series: &BTreeSet<String>,
 ) -> Result<()> {
-    let is_own = |entry: &Entry| parse_name(&entry.name).is_some_and(|it| it.1 == node);
-    let last = list(target, STOPS).await?.into_iter().rfind(is_own);
+    let last = last_stop(target, node).await?;
     // A node that is stopping may already have stored its next stop.
     let Some(entry) = last.filter(|_| !session.is_stopped()) else { return Ok(()) };
     let Some(stop) = load_intact(target, &entry).await? else { return Ok(()) };
@@ -193,12 +193,36 @@ pub(super) async fn record_restart(
     store_stop(target, node, &new_stop(&stop.cluster, node, stop.moment.saturating_add(1))).await
 }
 
-/// The series with which the cluster's archive ends.
-pub(super) async fn current_series(
+/// Stores the stop of a node without a journal that has not checked the target's owner, or its own clock, since its
+/// start. `series` are those on its drives.
+pub(super) async fn record_crash(
     target: &Target,
     cluster: &str,
-    now: WallMicros,
-) -> Result<Option<String>> {
+    (node, created_us): (u32, u64),
+    series: &BTreeSet<String>,
+) -> Result<()> {
+    let listing = Catalog::default().read(target).await?;
+    let Some(backup) = listing.of_cluster(cluster).next_back() else { return Ok(()) };
+    let last = heads::find_last(target, backup.begun_us).await?;
+    let Some(last) = heads::load_own(target, last.as_ref(), cluster).await? else { return Ok(()) };
+    // A rebuilt cluster with the same ID continues the series of the former one.
+    if backup.directories.has_another_directory(node, created_us)
+        || last.interval.as_ref().is_none_or(|it| !series.contains(&it.position.series))
+    {
+        return Ok(());
+    }
+    let stopped = last_stop(target, node).await?.and_then(|it| parse_name(&it.name));
+    let newest = stopped.map_or(0, |it| it.0).max(last.moment).max(backup.moment);
+    store_stop(target, node, &new_stop(cluster, node, newest.saturating_add(1))).await
+}
+
+async fn last_stop(target: &Target, node: u32) -> Result<Option<Entry>> {
+    let is_own = |entry: &Entry| parse_name(&entry.name).is_some_and(|it| it.1 == node);
+    Ok(list(target, STOPS).await?.into_iter().rfind(is_own))
+}
+
+/// The series with which the cluster's archive ends.
+async fn current_series(target: &Target, cluster: &str, now: WallMicros) -> Result<Option<String>> {
     Ok(heads::next_position(target, cluster, now.0).await?.map(|next| next.series))
 }
 

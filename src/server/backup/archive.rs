@@ -15,7 +15,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use annulus_backup::BackupError;
-use annulus_backup::internal::current_series;
+use annulus_backup::internal::record_crash;
 use annulus_backup::recorder::Recorder;
 use annulus_backup::stops::{StoppedNode, store_without_journal};
 use annulus_backup::target::Target;
@@ -126,13 +126,10 @@ pub(crate) fn store_last_writes(node: &Node, timeout: Duration) {
     let may_store_empty = is_configured(node)
         && !node.is_provisional()
         && (progress.owns_target || !(is_standalone(node) || progress.found.is_empty()));
-    let store_empty = async move |target: Target| {
-        // Just after a start, only a series proves that the target is not that of another cluster with the same ID.
-        let is_own = progress.owns_target
-            || current_series(&target, cluster, now)
-                .await?
-                .is_some_and(|it| progress.found.contains(&it));
-        if is_own { store_without_journal(&target, cluster, id, now).await } else { Ok(()) }
+    let created_us = identity.created.0;
+    let store_empty = async move |target: Target| match progress.owns_target {
+        true => store_without_journal(&target, cluster, id, now).await,
+        false => record_crash(&target, cluster, (id, created_us), &progress.found).await,
     };
     if stopped.is_empty() {
         tracing::warn!("the last writes of this node are not archived: it has no complete journal");

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_engine::model::{Timestamp, WallMicros};
 
-use super::{Plan, RestoreOptions, UnusableBackup, Writes, choose};
+use super::{Plan, RestoreOptions, UnusableBackup, Writes, choose, restore_advice};
 use crate::history::StoredNamespace;
 use crate::interval::Gap;
 use crate::legacy::{chain, check_missing};
@@ -16,7 +16,7 @@ use crate::manifest::{Backup, format_time, list_archive, load};
 use crate::nodes::name_nodes;
 use crate::selection::Point;
 use crate::target::Target;
-use crate::{BackupError, Result, stops};
+use crate::{BackupError, Result, heads, stops};
 
 /// Timestamps that are further ahead of the archiver's clock do not tell the time, in microseconds.
 const LEAD_US_MAX: u64 = 2_000_000;
@@ -44,7 +44,9 @@ pub(super) async fn plan(
         } else {
             format_time(until.wall().0)
         };
-        UnusableBackup::Final(BackupError::Negative(format!("cannot restore {wanted}: {cause}")))
+        let error = BackupError::Negative(format!("cannot restore {wanted}: {cause}"));
+        let advice = format!("that state is restored with {}", restore_advice(&backup, None));
+        UnusableBackup::Final(if later.is_empty() { error.with_advice(&advice) } else { error })
     };
     let is_short = match options.point {
         Point::Latest => has_later_writes(target, last).await?,
@@ -81,7 +83,8 @@ async fn has_later_writes(target: &Target, last: &Backup) -> Result<bool> {
             Err(error) => return Err(error),
         }
     }
-    let (stops, _) = stops::load_all(target, last, &[]).await?;
+    let heads = heads::all(target, &last.cluster).await?;
+    let (stops, _) = stops::load_all(target, last, &heads).await?;
     Ok(stops.iter().any(|it| it.moment > last.moment && stops::may_have_writes(it)))
 }
 

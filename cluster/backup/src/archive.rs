@@ -25,7 +25,7 @@ use super::catalog::Summary;
 use super::cluster::{ClusterInfo, monotonic_now};
 use super::compat::{JournalRefusal, journal_refusal};
 use super::copy::{Copying, NodeFiles, copy};
-use super::heads::{self, find_last, load_own, next_position};
+use super::heads::{self, find_last, load_own};
 use super::interval::{ARCHIVE_STEP, Interval, NodeReport, Position};
 use super::manifest::{ARCHIVE, Backup, Entry, Link};
 use super::nodes::{Node, REPLY_TIMEOUT, Rotation, name_nodes, reach, rotate};
@@ -91,6 +91,9 @@ async fn store_next(
     let head = heads::of_archive(target, &cluster.id).await?;
     let last_entry = find_last(target, cluster.now_us()).await?;
     let mut last = load_own(target, last_entry.as_ref(), &cluster.id).await?;
+    // A series belongs to one cluster, even if the next owner has the same ID.
+    let transferred_us = super::marker::transferred_us(target).await?;
+    last.take_if(|it| it.transferred_us < transferred_us && Some(it.wall().0) < transferred_us);
     if last.is_none() && cluster.level < Feature::BackupJournals.level() {
         return Err(BackupError::Failed(
             "the archive cannot start, because the previous release could not restore it after a rollback; run \
@@ -127,6 +130,7 @@ async fn store_next(
     let moment = rotation.moment().max(after_last);
     let mut document = Backup::new(format!("{moment:016x}"));
     (document.moment, document.cluster) = (moment, cluster.id.clone());
+    document.transferred_us = transferred_us;
     let bar = ProgressBar::hidden();
     let copying = Copying::new(connector, target, &bar, rate, READ_TIMEOUT);
     let previous = last.as_ref().and_then(|last| last.interval.as_ref());
@@ -291,7 +295,7 @@ pub(super) fn link(last: Option<&Backup>, interval: &Interval, moment: u64) -> L
 
 /// Whether this cluster has written an archive in the current format to the target.
 pub(super) async fn exists(target: &Target, cluster: &ClusterInfo) -> Result<bool> {
-    Ok(next_position(target, &cluster.id, cluster.now_us()).await?.is_some())
+    Ok(heads::last_own(target, &cluster.id, cluster.now_us()).await?.is_some())
 }
 
 async fn check_unchanged(
@@ -322,10 +326,10 @@ mod tests {
         let path = format!("{ARCHIVE}/{:016x}.{:08x}.json", 1, crc32c::crc32c(newer));
         run(async {
             target.put(&path, newer.to_vec()).await.unwrap();
-            let refusal = next_position(&target, "cluster", 0).await;
+            let refusal = heads::last_own(&target, "cluster", 0).await;
             assert!(matches!(refusal, Err(BackupError::Usage(_))), "{refusal:?}");
             target.put(&path, b"damaged".to_vec()).await.unwrap();
-            assert_eq!(next_position(&target, "cluster", 0).await, Ok(None));
+            assert_eq!(heads::last_own(&target, "cluster", 0).await, Ok(None));
         });
     }
 }

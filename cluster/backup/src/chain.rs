@@ -88,7 +88,7 @@ impl Chain {
         is_enough: impl Fn(&Interval, &mut Backup) -> bool,
     ) -> Result<(Chain, Option<Entry>)> {
         // The heads are read first, so that they are never ahead of a complete list.
-        let heads = heads::all(target, &backup.cluster).await?;
+        let heads = heads::all(target, backup).await?;
         let mut entries = list_archive(target).await?;
         let before = entries.partition_point(|entry| entry.moment() <= Some(backup.moment));
         entries.drain(..before.saturating_sub(OVERLAPPING_MAX));
@@ -101,7 +101,7 @@ impl Chain {
         let mut loads = std::pin::pin!(loads.enumerate());
         while let Some((index, loaded)) = loads.next().await {
             let mut document = match loaded {
-                Ok(document) if document.cluster == backup.cluster => document,
+                Ok(document) if backup.owns_document(&document) => document,
                 Ok(other) if index >= used && is_after_transfer(&other) => {
                     own_count = index;
                     break;
@@ -261,19 +261,19 @@ impl Chain {
         }
     }
 
-    /// Whether a document of the cluster follows the chain, and `matches` or is damaged.
+    /// Whether a document of the backup's cluster follows the chain, and `matches` or is damaged.
     pub(super) async fn is_followed(
         &self,
         target: &Target,
-        cluster: &str,
+        backup: &Backup,
         matches: impl Fn(&Backup) -> bool,
     ) -> Result<bool> {
         for entry in &self.rest {
             match load(target, entry).await {
-                Ok(document) if document.cluster == cluster && matches(&document) => {
+                Ok(document) if backup.owns_document(&document) && matches(&document) => {
                     return Ok(true);
                 }
-                Ok(other) if other.cluster != cluster && is_after_transfer(&other) => break,
+                Ok(other) if !backup.owns_document(&other) && is_after_transfer(&other) => break,
                 Err(BackupError::Negative(_)) if target.contains(&entry.path).await? => {
                     return Ok(true);
                 }
@@ -311,7 +311,7 @@ pub(super) async fn last_interval(target: &Target, backup: &Backup) -> Result<Op
     while first < end {
         let middle = first + (end - first) / 2;
         match load(target, &entries[middle]).await {
-            Ok(document) if document.cluster == backup.cluster => {
+            Ok(document) if backup.owns_document(&document) => {
                 (first, found) = (middle + 1, document.interval)
             }
             Ok(_) => end = middle,
@@ -376,7 +376,7 @@ pub fn has_newer_writes<'a>(
                 .is_none_or(|ended| it.position.sequence > ended.sequence)
         };
         let chain = Chain::load(target, backup, is_after).await?;
-        if chain.is_followed(target, &backup.cluster, Backup::has_files).await? {
+        if chain.is_followed(target, backup, Backup::has_files).await? {
             return Ok(true);
         }
         let (stops, _) = stops::load_all(target, backup, &[]).await?;

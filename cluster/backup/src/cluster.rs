@@ -274,12 +274,6 @@ impl Directories {
             && !self.has_kept_any(earlier)
     }
 
-    /// Whether these contain the node, but not with the directory that was created at this time.
-    pub(super) fn has_another_directory(&self, node: u32, created_us: u64) -> bool {
-        self.created_us.get(&node).is_some_and(|it| *it != created_us)
-            && !self.younger_us.contains(&(node, created_us))
-    }
-
     fn has_kept_any(&self, earlier: &Directories) -> bool {
         self.created_us.iter().any(|(id, created_us)| {
             earlier.created_us.get(id) == Some(created_us)

@@ -136,6 +136,7 @@ async fn back_up(
         backup.sequence =
             Some(listing.backups.last().map_or(0, |last| last.sequence).saturating_add(1));
         backup.begun_us = Some(begun_us);
+        backup.transferred_us = marker::transferred_us(target).await?;
         backup.is_standalone = cluster.directories.is_standalone;
         backup.users = users;
         lock.check().await?;

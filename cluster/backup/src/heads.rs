@@ -30,6 +30,8 @@ const RECENT: Duration = Duration::from_secs(600);
 #[derive(Serialize, Deserialize)]
 pub(super) struct Head {
     cluster: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    transferred_us: Option<u64>,
     pub(super) moment: u64,
     /// The path of the document, without its checksum and extension.
     pub(super) path: String,
@@ -53,7 +55,8 @@ impl Head {
 pub(super) async fn store(target: &Target, dir: &str, name: &str, document: &Backup) -> Result<()> {
     document.store(target, dir).await?;
     let (cluster, path) = (document.cluster.clone(), format!("{dir}/{}", document.name));
-    let head = serde_json::to_vec(&Head { cluster, moment: document.moment, path });
+    let Backup { transferred_us, moment, .. } = *document;
+    let head = serde_json::to_vec(&Head { cluster, transferred_us, moment, path });
     // The document is valid without it, and a target may forbid replacing objects.
     if let Err(error) =
         target.put(&format!("{HEADS}/{name}"), head.expect("text and numbers")).await
@@ -68,11 +71,12 @@ pub(super) async fn of_archive(target: &Target, cluster: &str) -> Result<Option<
     load(target, &format!("{HEADS}/{ARCHIVE_HEAD}"), cluster).await
 }
 
-/// All heads of this cluster.
-pub(super) async fn all(target: &Target, cluster: &str) -> Result<Vec<Head>> {
+/// All heads of the backup's cluster.
+pub(super) async fn all(target: &Target, backup: &Backup) -> Result<Vec<Head>> {
     let mut heads = Vec::new();
     for listed in target.list(HEADS).await? {
-        heads.extend(load(target, &listed.path, cluster).await?);
+        let head = load(target, &listed.path, &backup.cluster).await?;
+        heads.extend(head.filter(|it| backup.owns(&it.cluster, it.transferred_us)));
     }
     Ok(heads)
 }
@@ -117,14 +121,13 @@ pub(super) async fn find_last(target: &Target, now_us: u64) -> Result<Option<Ent
     }
 }
 
-/// The first journal that the cluster's archive lacks; `None` if the target has no such archive.
-pub(super) async fn next_position(
+/// The last document of the cluster's archive; `None` if the target has no such archive.
+pub(super) async fn last_own(
     target: &Target,
     cluster: &str,
     now_us: u64,
-) -> Result<Option<Position>> {
-    let last = load_own(target, find_last(target, now_us).await?.as_ref(), cluster).await?;
-    Ok(last.and_then(|last| Some(last.interval?.next_position())))
+) -> Result<Option<Backup>> {
+    load_own(target, find_last(target, now_us).await?.as_ref(), cluster).await
 }
 
 /// The document, if this cluster can continue from it.

@@ -46,12 +46,11 @@ pub fn is_of_namesake(catalog: &Catalog) -> bool {
     catalog.is_of_namesake.get()
 }
 
-/// Stores the stop of a node that has crashed, and has not checked the target since. The node is identified by its ID,
-/// the creation time of its directory, and the series on its drives.
+/// Stores the stop of a node that has crashed, and has not checked the target since. `series` are on its drives.
 pub async fn record_crash(
     target: &Target,
     cluster: u128,
-    node: (u32, u64),
+    node: u32,
     series: &BTreeSet<String>,
 ) -> Result<()> {
     stops::record_crash(target, &format!("{cluster:032x}"), node, series).await

@@ -51,6 +51,10 @@ pub struct Backup {
     pub(super) begun_us: Option<u64>,
     /// Id of the cluster, in hex: a part of all checksums in the files.
     pub cluster: String,
+    /// When its cluster took the target over from another with the same ID, in microseconds since 2024. Earlier releases
+    /// ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) transferred_us: Option<u64>,
     /// It was made of a copy that was opened with `serve --standalone`, which keeps the ID of its cluster.
     #[serde(default, rename = "standalone", skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_standalone: bool,
@@ -173,6 +177,7 @@ impl Backup {
             sequence: None,
             begun_us: None,
             cluster: String::new(),
+            transferred_us: None,
             is_standalone: false,
             hash_seed: 0,
             partition_bits: 0,
@@ -189,6 +194,16 @@ impl Backup {
             damaged_namespaces: Vec::new(),
             loss_epochs: BTreeMap::new(),
         }
+    }
+
+    /// Whether a document with these fields is of this backup's cluster, and not of one that got the target later.
+    pub(super) fn owns(&self, cluster: &str, transferred_us: Option<u64>) -> bool {
+        let is_later = transferred_us > self.transferred_us && transferred_us > self.begun_us;
+        cluster == self.cluster && !is_later
+    }
+
+    pub(super) fn owns_document(&self, document: &Backup) -> bool {
+        self.owns(&document.cluster, document.transferred_us)
     }
 
     pub(super) fn set_interval(&mut self, interval: Interval) {

@@ -119,6 +119,13 @@ pub(super) async fn owned_since(target: &Target) -> Result<u64> {
     Ok(Marker::load(target).await?.map_or(0, |marker| marker.since_us))
 }
 
+/// The same if the owner has replaced a cluster with the same ID. `None` if an earlier release made that transfer, because
+/// the owner may have stored documents without this time.
+pub(super) async fn transferred_us(target: &Target) -> Result<Option<u64>> {
+    let marker = Marker::load(target).await?.filter(|it| it.recipient.is_some());
+    Ok(marker.map(|it| it.since_us).filter(|it| *it > 0))
+}
+
 async fn check_id(target: &Target, cluster: &str, catalog: &Catalog) -> Result<bool> {
     refuse_data_directory(target)?;
     let owner = match read(target).await? {

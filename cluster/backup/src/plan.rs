@@ -470,7 +470,7 @@ async fn plan_from(
         let after_gap = || chain.documents.iter().zip(&chain.intervals).skip(count);
         if after_gap().any(|(document, interval)| document.has_files() || interval.is_complete())
             || chain.has_lost_end
-            || chain.is_followed(target, &backup.cluster, |_| true).await?
+            || chain.is_followed(target, &backup, |_| true).await?
         {
             let refusal = use_stops(target, &backup, &mut chain, options, refusal).await?;
             return Err(explain(&refusal, &backup, &chain, options));

@@ -73,11 +73,12 @@ impl StoppedNode {
             let present = || self.shards.iter().flatten().map(|(_, suspended)| suspended);
             let latest = |of: fn(&Suspended) -> u64| present().map(of).max().unwrap_or(0);
             let (moment, wall_us) = (latest(|it| it.moment), latest(|it| it.open.report.ended_us));
-            let next = heads::next_position(target, &self.cluster, wall_us).await?;
-            let Some(next) = next.filter(|next| next.series == self.series) else {
+            let last = heads::last_own(target, &self.cluster, wall_us).await?;
+            let next = last.as_ref().and_then(|it| Some(it.interval.as_ref()?.next_position()));
+            let Some((last, next)) = last.zip(next.filter(|it| it.series == self.series)) else {
                 return Ok(false);
             };
-            let mut document = new_stop(&self.cluster, self.node, moment);
+            let mut document = new_stop(&last, self.node, moment);
             let (mut reports, mut first) = (Vec::new(), 0);
             let mut missing_shards = MissingShards::default();
             for (shard, suspended) in (0..).zip(&self.shards) {
@@ -163,17 +164,19 @@ pub fn store_without_journal(
     Box::pin(async move {
         let cluster = format!("{cluster:032x}");
         // A backup can precede the first step of the archive.
-        if current_series(target, &cluster, now).await?.is_none()
+        if heads::last_own(target, &cluster, now.0).await?.is_none()
             && marker::read(target).await?.as_ref() != Some(&cluster)
         {
             return Ok(());
         }
-        store_stop(target, node, &new_stop(&cluster, node, Timestamp::new(now, 0).0)).await
+        let mut owner = Backup::new(String::new());
+        (owner.cluster, owner.transferred_us) = (cluster, marker::transferred_us(target).await?);
+        store_stop(target, node, &new_stop(&owner, node, Timestamp::new(now, 0).0)).await
     })
 }
 
 /// Records that a node runs again, so that no restore takes its last stop for its end. `series` are those on its drives:
-/// an empty cluster can have the same ID and nodes, but not the same series.
+/// a new cluster can have the same ID and nodes, but not the same series.
 pub(super) async fn record_restart(
     target: &Target,
     session: &Session,
@@ -184,13 +187,13 @@ pub(super) async fn record_restart(
     // A node that is stopping may already have stored its next stop.
     let Some(entry) = last.filter(|_| !session.is_stopped()) else { return Ok(()) };
     let Some(stop) = load_intact(target, &entry).await? else { return Ok(()) };
-    let own = stop.interval.as_ref().map(|it| &it.position.series);
-    let Some(own) = own.filter(|it| series.contains(*it)) else { return Ok(()) };
-    if current_series(target, &stop.cluster, stop.wall()).await?.as_ref() != Some(own) {
+    let Some(own) = series_of(&stop).filter(|it| series.contains(*it)) else { return Ok(()) };
+    let last = heads::last_own(target, &stop.cluster, stop.wall().0).await?;
+    if last.as_ref().and_then(series_of) != Some(own) {
         return Ok(());
     }
     // The clock is often wrong just after a start.
-    store_stop(target, node, &new_stop(&stop.cluster, node, stop.moment.saturating_add(1))).await
+    store_stop(target, node, &new_stop(&stop, node, stop.moment.saturating_add(1))).await
 }
 
 /// Stores the stop of a node without a journal that has not checked the target's owner, or its own clock, since its
@@ -198,22 +201,17 @@ pub(super) async fn record_restart(
 pub(super) async fn record_crash(
     target: &Target,
     cluster: &str,
-    (node, created_us): (u32, u64),
+    node: u32,
     series: &BTreeSet<String>,
 ) -> Result<()> {
     let listing = Catalog::default().read(target).await?;
     let Some(backup) = listing.of_cluster(cluster).next_back() else { return Ok(()) };
-    let last = heads::find_last(target, backup.begun_us).await?;
-    let Some(last) = heads::load_own(target, last.as_ref(), cluster).await? else { return Ok(()) };
-    // A rebuilt cluster with the same ID continues the series of the former one.
-    if backup.directories.has_another_directory(node, created_us)
-        || last.interval.as_ref().is_none_or(|it| !series.contains(&it.position.series))
-    {
-        return Ok(());
-    }
+    let last = heads::last_own(target, cluster, backup.begun_us).await?;
+    let is_own = |last: &Backup| series_of(last).is_some_and(|it| series.contains(it));
+    let Some(last) = last.filter(is_own) else { return Ok(()) };
     let stopped = last_stop(target, node).await?.and_then(|it| parse_name(&it.name));
     let newest = stopped.map_or(0, |it| it.0).max(last.moment).max(backup.moment);
-    store_stop(target, node, &new_stop(cluster, node, newest.saturating_add(1))).await
+    store_stop(target, node, &new_stop(&last, node, newest.saturating_add(1))).await
 }
 
 async fn last_stop(target: &Target, node: u32) -> Result<Option<Entry>> {
@@ -221,18 +219,19 @@ async fn last_stop(target: &Target, node: u32) -> Result<Option<Entry>> {
     Ok(list(target, STOPS).await?.into_iter().rfind(is_own))
 }
 
-/// The series with which the cluster's archive ends.
-async fn current_series(target: &Target, cluster: &str, now: WallMicros) -> Result<Option<String>> {
-    Ok(heads::next_position(target, cluster, now.0).await?.map(|next| next.series))
+fn series_of(document: &Backup) -> Option<&String> {
+    Some(&document.interval.as_ref()?.position.series)
 }
 
 async fn store_stop(target: &Target, node: u32, stop: &Backup) -> Result<()> {
     heads::store(target, STOPS, &format!("stop-n{node}"), stop).await
 }
 
-fn new_stop(cluster: &str, node: u32, moment: u64) -> Backup {
+/// An empty stop of the same cluster as the document `own`.
+fn new_stop(own: &Backup, node: u32, moment: u64) -> Backup {
     let mut document = Backup::new(format!("{moment:016x}-n{node}"));
-    (document.moment, document.cluster) = (moment, cluster.to_owned());
+    (document.moment, document.cluster) = (moment, own.cluster.clone());
+    document.transferred_us = own.transferred_us;
     document
 }
 
@@ -286,14 +285,14 @@ pub(super) async fn load_all(
     let (mut stops, mut lost) = (Vec::new(), Vec::from_iter(missing));
     for entry in &entries {
         match load(target, entry).await {
-            Ok(stop) => stops.extend((stop.cluster == backup.cluster).then_some(stop)),
+            Ok(stop) => stops.extend(backup.owns_document(&stop).then_some(stop)),
             Err(error @ BackupError::Negative(_)) => lost.push((&entry.name, error)),
             Err(error) => return Err(error),
         }
     }
     let lost = lost.into_iter().filter_map(|(name, error)| {
         let (moment, node) = parse_name(name)?;
-        stops.push(new_stop(&backup.cluster, node, moment));
+        stops.push(new_stop(backup, node, moment));
         Some(LostStop { moment, error })
     });
     let newest = lost.max_by_key(|it| it.moment);
@@ -339,6 +338,7 @@ pub(super) async fn sweep(
     moment: u64,
 ) -> Result<()> {
     let oldest_moment = list(target, BACKUPS).await?.first().map_or(moment, earliest_moment);
+    let transferred_us = marker::transferred_us(target).await?;
     for entry in list(target, STOPS).await? {
         let Some(stop) = load_intact(target, &entry).await? else { continue };
         let is_passed = stop.interval.as_ref().map_or(stop.moment < moment, |it| {
@@ -347,7 +347,7 @@ pub(super) async fn sweep(
                 it.position.series != position.series || it.position.sequence < position.sequence;
             has_ended && (is_archived || stop.moment < oldest_moment)
         });
-        if stop.cluster != cluster || !is_passed {
+        if stop.cluster != cluster || stop.transferred_us < transferred_us || !is_passed {
             continue;
         }
         // No restore reads this stop any more, so the document goes last and an interrupted sweep is completed later.

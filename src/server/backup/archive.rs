@@ -126,10 +126,9 @@ pub(crate) fn store_last_writes(node: &Node, timeout: Duration) {
     let may_store_empty = is_configured(node)
         && !node.is_provisional()
         && (progress.owns_target || !(is_standalone(node) || progress.found.is_empty()));
-    let created_us = identity.created.0;
     let store_empty = async move |target: Target| match progress.owns_target {
         true => store_without_journal(&target, cluster, id, now).await,
-        false => record_crash(&target, cluster, (id, created_us), &progress.found).await,
+        false => record_crash(&target, cluster, id, &progress.found).await,
     };
     if stopped.is_empty() {
         tracing::warn!("the last writes of this node are not archived: it has no complete journal");

@@ -335,3 +335,48 @@ fn writes_before_a_crash_are_not_omitted_silently_after_a_short_run() {
     // On a slow host, another step may have been stored before the crash.
     assert_restored_or_refused(dir.path(), &target, "k");
 }
+
+#[test]
+#[ignore = "slow"]
+fn clusters_with_the_same_id_keep_their_archives_apart() {
+    let dir = scratch();
+    let (target, peer) = (dir.path().join("target"), format!("127.0.0.1:{}", free_ports(1, 1)));
+    let start = |name| {
+        let setup = setup(dir.path(), name).with("peer-listen", &peer).with("join", &peer);
+        let node = archiving(setup, &target).start();
+        let _ = node.cli(&["finalize"]).expect_code(0);
+        node
+    };
+    let await_continued_backup = |count| {
+        let mut name = String::new();
+        eventually("the archive continues a new backup", LONG, || {
+            let list = annulus(["backup", "list", text(&target), "--json"]).expect_code(0).json();
+            let backups = list["backups"].as_array().unwrap();
+            name = backups.last().unwrap()["name"].as_str().unwrap().to_owned();
+            backups.len() > count && backups.last().unwrap()["archive_until_unix_ms"].is_u64()
+        });
+        name
+    };
+    let former = start("former");
+    wait_for_backup(&target);
+    let former_backup = await_continued_backup(0);
+    put(&former, "former");
+    let former = former.terminate().0;
+
+    let (owner, count) = (start("owner"), documents(&target, "backups").len());
+    let _ = owner.cli(&["backup", "transfer", text(&target)]).expect_code(0);
+    let owner_backup = await_continued_backup(count);
+    put(&owner, "owner");
+    owner.terminate();
+    let returned = former.start();
+    put(&returned, "too late");
+    returned.terminate();
+
+    let other = setup(dir.path(), "other").start();
+    for (backup, key) in [(former_backup, "former"), (owner_backup, "owner")] {
+        let ns = format!("default={key}");
+        let line = ["restore", text(&target), "--backup", &backup, "--at", "latest", "--ns", &ns];
+        let _ = other.cli(&line).expect_code(0);
+        assert_eq!(other.cli(&["scan", "--ns", key]).expect_code(0).text().trim(), key);
+    }
+}

@@ -78,12 +78,12 @@ pub(super) async fn plan(
 async fn has_later_writes(target: &Target, last: &Backup) -> Result<bool> {
     for entry in list_archive(target).await?.iter().filter(|it| it.moment() > Some(last.moment)) {
         match load(target, entry).await {
-            Ok(document) if document.cluster != last.cluster || !document.has_files() => {}
+            Ok(document) if !last.owns_document(&document) || !document.has_files() => {}
             Ok(_) | Err(BackupError::Negative(_)) => return Ok(true),
             Err(error) => return Err(error),
         }
     }
-    let heads = heads::all(target, &last.cluster).await?;
+    let heads = heads::all(target, last).await?;
     let (stops, _) = stops::load_all(target, last, &heads).await?;
     Ok(stops.iter().any(|it| it.moment > last.moment && stops::may_have_writes(it)))
 }

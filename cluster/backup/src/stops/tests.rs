@@ -774,21 +774,13 @@ fn namespace_that_may_have_been_created_in_a_gap_is_not_only_reported_as_unknown
 #[test]
 fn crash_is_recorded_only_by_the_owner_and_until_the_next_step() {
     run(async {
-        let mut fixture = Fixture::new(&[&ALL]).await;
-        fixture.delete_newest(BACKUPS).await;
-        let shard = StoredShard { node: 1, shard: 0, created: 4, began_us: 0, files: Vec::new() };
-        fixture.backup.shards.push(shard);
-        fixture.backup.store(&fixture.target, BACKUPS).await.unwrap();
-        let (target, cluster) = (&fixture.target, &fixture.backup.cluster);
-        let latest = RestoreOptions::new(None, Point::Latest, Vec::new());
-        for (created_us, series, is_refused) in
-            [(3, SERIES, false), (4, "archive-2", false), (4, SERIES, true)]
-        {
+        let fixture = Fixture::new(&[&ALL]).await;
+        for (series, is_refused) in [("archive-2", false), (SERIES, true)] {
             let series = [series.to_owned()].into();
-            record_crash(target, cluster, (1, created_us), &series).await.unwrap();
-            assert_eq!(plan(target, &latest).await.is_err(), is_refused, "{created_us} {series:?}");
+            record_crash(&fixture.target, &fixture.backup.cluster, 1, &series).await.unwrap();
+            assert_eq!(fixture.latest().await.is_err(), is_refused, "{series:?}");
         }
         fixture.add_step(2, &ALL, true).await;
-        assert!(plan(target, &latest).await.is_ok());
+        assert_eq!(fixture.latest().await, Ok(time(20)));
     });
 }

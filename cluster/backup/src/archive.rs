@@ -67,15 +67,17 @@ pub(super) fn step<'a>(
     connector: &'a Connector,
     target: &'a Target,
     cluster: &'a ClusterInfo,
+    transferred_us: Option<u64>,
     rate: Option<u64>,
 ) -> LocalBoxFuture<'a, Result<GapEnd>> {
-    Box::pin(store_next(connector, target, cluster, rate))
+    Box::pin(store_next(connector, target, cluster, transferred_us, rate))
 }
 
 async fn store_next(
     connector: &Connector,
     target: &Target,
     cluster: &ClusterInfo,
+    transferred_us: Option<u64>,
     rate: Option<u64>,
 ) -> Result<GapEnd> {
     let reached = reach(connector).await?;
@@ -92,8 +94,7 @@ async fn store_next(
     let last_entry = find_last(target, cluster.now_us()).await?;
     let mut last = load_own(target, last_entry.as_ref(), &cluster.id).await?;
     // A series belongs to one cluster, even if the next owner has the same ID.
-    let transferred_us = super::marker::transferred_us(target).await?;
-    last.take_if(|it| it.transferred_us < transferred_us && Some(it.wall().0) < transferred_us);
+    last.take_if(|it| it.transferred_us < transferred_us);
     if last.is_none() && cluster.level < Feature::BackupJournals.level() {
         return Err(BackupError::Failed(
             "the archive cannot start, because the previous release could not restore it after a rollback; run \

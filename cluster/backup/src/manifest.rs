@@ -198,8 +198,8 @@ impl Backup {
 
     /// Whether a document with these fields is of this backup's cluster, and not of one that got the target later.
     pub(super) fn owns(&self, cluster: &str, transferred_us: Option<u64>) -> bool {
-        let is_later = transferred_us > self.transferred_us && transferred_us > self.begun_us;
-        cluster == self.cluster && !is_later
+        let begun_us = self.begun_us.unwrap_or(self.wall().0);
+        cluster == self.cluster && transferred_us <= self.transferred_us.max(Some(begun_us))
     }
 
     pub(super) fn owns_document(&self, document: &Backup) -> bool {

@@ -49,7 +49,7 @@ impl Marker {
 
     /// `None` if it is missing or damaged.
     async fn load(target: &Target) -> Result<Option<Marker>> {
-        Ok(target.get(PATH).await?.and_then(|it| serde_json::from_slice(&it).ok()))
+        target.get_hint(PATH).await
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -186,7 +186,8 @@ pub fn transfer<'a>(
         let is_rebuilt = is_rebuilt(target, &info, &listing).await?;
         let lost_until_us =
             listing.of_cluster(&cluster).map(|it| it.begun_us.saturating_add(1)).max();
-        let since_us = lost_until_us.filter(|_| is_rebuilt).map_or(0, |it| it.max(info.now_us()));
+        let earliest_us = info.now_us().max(owned_since(target).await?.saturating_add(1));
+        let since_us = lost_until_us.filter(|_| is_rebuilt).map_or(0, |it| it.max(earliest_us));
         let previous = match read(target).await {
             Ok(Some(owner)) if owner == cluster && !is_rebuilt => {
                 return Ok(Transfer { cluster, previous: Some(owner) });

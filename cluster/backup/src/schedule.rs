@@ -191,7 +191,12 @@ impl Plan {
                 self.connector.session.forget(Leases::Archive);
                 return Ok(Archiver::Other);
             }
-            marker::claim(&self.target, &cluster, &self.catalog).await.inspect_err(|_| {
+            // Read before the claim, so that it is never that of a later owner.
+            let claim = async {
+                let transferred_us = marker::transferred_us(&self.target).await?;
+                marker::claim(&self.target, &cluster, &self.catalog).await.map(|()| transferred_us)
+            };
+            let transferred_us = claim.await.inspect_err(|_| {
                 // The previous archiver no longer renews the journals.
                 cluster.archived.iter().for_each(|it| self.connector.session.lease(&it.series));
             })?;
@@ -199,7 +204,13 @@ impl Plan {
                 true => self.record_users(&cluster).await,
                 false => Ok(()),
             };
-            let step = archive::step(&self.connector, &self.target, &cluster, self.options.rate);
+            let step = archive::step(
+                &self.connector,
+                &self.target,
+                &cluster,
+                transferred_us,
+                self.options.rate,
+            );
             let stepped = self.connector.session.unless_stopped(step).await;
             // While the archive fails, a further backup would not be continued either.
             unbroken_from.replace(stepped.clone().ok());

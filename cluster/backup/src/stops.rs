@@ -347,7 +347,8 @@ pub(super) async fn sweep(
                 it.position.series != position.series || it.position.sequence < position.sequence;
             has_ended && (is_archived || stop.moment < oldest_moment)
         });
-        if stop.cluster != cluster || stop.transferred_us < transferred_us || !is_passed {
+        let is_former_owners = stop.transferred_us < transferred_us && stop.moment >= oldest_moment;
+        if stop.cluster != cluster || is_former_owners || !is_passed {
             continue;
         }
         // No restore reads this stop any more, so the document goes last and an interrupted sweep is completed later.

@@ -258,6 +258,38 @@ fn node_with_a_lost_disk_does_not_cover_for_a_missing_node() {
 
 #[test]
 #[ignore = "slow"]
+fn cluster_keeps_its_target_if_only_a_node_that_the_last_backup_lacks_keeps_its_disk() {
+    let dir = scratch();
+    let (target, port) = (dir.path().join("target"), free_ports(1, 6));
+    let address = |index: u16| format!("127.0.0.1:{}", port + index);
+    let members = [0, 1, 2].map(address).join(",");
+    let start = |name, index| {
+        let setup = setup(dir.path(), name).with("peer-listen", &address(index));
+        setup.with("listen", &address(index + 3)).with("join", &members).start()
+    };
+    let back_up_without = |node: &Server, missing: &[u32]| {
+        eventually("a backup is made", WAIT_TIMEOUT, || {
+            let ran = back_up(node, &target, &[]);
+            ran.code == 0 && ran.json()["missing_nodes"] == serde_json::json!(missing)
+        });
+    };
+    let (first, second, third) = (start("a", 0), start("b", 1), start("c", 2));
+    back_up_without(&first, &[]);
+    let stopped = third.terminate().0;
+    back_up_without(&first, &[3]);
+    let third = stopped.start();
+    let _replaced = [(first, "new-a", 0), (second, "new-b", 1)].map(|(old, name, index)| {
+        drop(old);
+        let new = start(name, index);
+        new.await_ready();
+        new
+    });
+    back_up_without(&third, &[]);
+    let _ = third.cli(&["restore", text(&target), "--ns", "default=copy"]).expect_code(0);
+}
+
+#[test]
+#[ignore = "slow"]
 fn vanished_target_is_reported_and_not_recreated() {
     let dir = scratch();
     let (target, unmounted) = (dir.path().join("target"), dir.path().join("unmounted"));

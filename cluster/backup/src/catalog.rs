@@ -64,6 +64,11 @@ pub struct Summary {
 }
 
 impl Summary {
+    /// Its directories, and those that its missing nodes had in `earlier` backups.
+    pub(super) fn directories_after(&self, earlier: Option<&Directories>) -> Directories {
+        self.directories.with_absent(&self.missing_nodes, earlier.unwrap_or(&self.directories))
+    }
+
     pub(super) fn of(entry: Entry, backup: &Backup) -> Summary {
         // In earlier releases the moment is that of the last write, and the name follows the clock of the command's
         // host. The later of the two never lets a backup expire early.
@@ -271,23 +276,24 @@ impl Listing {
                 format!("to use the newest intact backup, add `--backup {}`", newest.entry.name);
             return Err(damage.clone().with_advice(&advice));
         }
-        let mut by_cluster: Vec<&Summary> = Vec::new();
+        let mut by_cluster: Vec<(&Summary, Directories)> = Vec::new();
         for backup in &self.backups {
-            let last = by_cluster.iter_mut().rfind(|it| it.cluster == backup.cluster);
+            let last = by_cluster.iter_mut().rfind(|(it, _)| it.cluster == backup.cluster);
             // After two losses, a backup may share no directory with the one that was kept from before the first.
-            let follows = |it: &Summary| {
+            let follows = |(it, known): &(&Summary, Directories)| {
                 backup.losses.iter().any(|loss| loss.backup == it.entry.name)
                     || !backup.directories.is_other_cluster(&it.directories)
+                    || !backup.directories.is_other_cluster(known)
             };
             match last.filter(|it| follows(it)) {
-                Some(last) => *last = backup,
-                None => by_cluster.push(backup),
+                Some(last) => *last = (backup, backup.directories_after(Some(&last.1))),
+                None => by_cluster.push((backup, backup.directories_after(None))),
             }
         }
         if by_cluster.len() == 1 {
             return Ok(newest);
         }
-        let choices = by_cluster.iter().map(|it| {
+        let choices = by_cluster.iter().map(|(it, _)| {
             format!(
                 "{} (cluster {}, {})",
                 it.entry.name,

@@ -32,7 +32,7 @@ pub(super) struct Chain {
     /// The namespaces for which stops must be complete; none: all.
     names: Vec<String>,
     /// The documents after the chain, of any cluster.
-    rest: Vec<Entry>,
+    pub(super) rest: Vec<Entry>,
     /// The first document that is missing or could not be read.
     pub(super) damage: Option<BackupError>,
     /// Whether `damage` is the loss of newer writes than the chain has.

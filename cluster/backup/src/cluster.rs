@@ -274,6 +274,15 @@ impl Directories {
             && !self.has_kept_any(earlier)
     }
 
+    /// These directories, and those that the `absent` nodes had `earlier`.
+    pub(super) fn with_absent(&self, absent: &[u32], earlier: &Directories) -> Directories {
+        let mut all = self.clone();
+        for (id, created_us) in earlier.created_us.iter().filter(|(id, _)| absent.contains(id)) {
+            all.created_us.entry(*id).or_insert(*created_us);
+        }
+        all
+    }
+
     fn has_kept_any(&self, earlier: &Directories) -> bool {
         self.created_us.iter().any(|(id, created_us)| {
             earlier.created_us.get(id) == Some(created_us)

@@ -106,9 +106,13 @@ async fn is_rebuilt(target: &Target, cluster: &ClusterInfo, listing: &Listing) -
         (None, Some(it)) => (&it.directories, &it.missing_nodes, it.at_us),
         (None, None) => return Ok(false),
     };
+    let own = listing.of_cluster(&cluster.id).filter(|it| it.begun_us >= since_us);
+    let known = own.fold(None, |known, it| Some(it.directories_after(known.as_ref())));
     let now = &cluster.directories;
     // A minority may be the remainder of a lost cluster.
-    let was_absent = cluster.has_majority && now.were_absent_from(earlier, missing_nodes, at_us);
+    let was_absent = cluster.has_majority
+        && (now.were_absent_from(earlier, missing_nodes, at_us)
+            || known.is_some_and(|it| !now.is_other_cluster(&it)));
     let former = listing.of_cluster(&cluster.id).filter(|it| it.begun_us < since_us);
     Ok((now.is_other_cluster(earlier) && !was_absent)
         || now.only_seem_to_have_joined(earlier, missing_nodes, former.map(|it| &it.directories)))

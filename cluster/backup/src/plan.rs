@@ -656,6 +656,9 @@ fn explain(
              restores all writes that those nodes have stored",
             backup.name
         ),
+        _ if !chain.rest.is_empty() => {
+            "the archive does not reach that time, because of a gap or a transfer of the target".to_owned()
+        }
         _ => "the archive does not reach that time. If the cluster is still running, keep it running and try again in 20 s"
             .to_owned(),
     };

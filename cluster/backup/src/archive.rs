@@ -27,7 +27,7 @@ use super::compat::{JournalRefusal, journal_refusal};
 use super::copy::{Copying, NodeFiles, copy};
 use super::heads::{self, find_last, load_own};
 use super::interval::{ARCHIVE_STEP, Interval, NodeReport, Position};
-use super::manifest::{ARCHIVE, Backup, Entry, Link};
+use super::manifest::{ARCHIVE, Author, Backup, Entry, Link};
 use super::nodes::{Node, REPLY_TIMEOUT, Rotation, name_nodes, reach, rotate};
 use super::recorder::{ARCHIVE_PREFIX, NOT_RECORDED};
 use super::session::{Leases, release};
@@ -67,17 +67,17 @@ pub(super) fn step<'a>(
     connector: &'a Connector,
     target: &'a Target,
     cluster: &'a ClusterInfo,
-    transferred_us: Option<u64>,
+    author: Author,
     rate: Option<u64>,
 ) -> LocalBoxFuture<'a, Result<GapEnd>> {
-    Box::pin(store_next(connector, target, cluster, transferred_us, rate))
+    Box::pin(store_next(connector, target, cluster, author, rate))
 }
 
 async fn store_next(
     connector: &Connector,
     target: &Target,
     cluster: &ClusterInfo,
-    transferred_us: Option<u64>,
+    author: Author,
     rate: Option<u64>,
 ) -> Result<GapEnd> {
     let reached = reach(connector).await?;
@@ -94,7 +94,7 @@ async fn store_next(
     let last_entry = find_last(target, cluster.now_us()).await?;
     let mut last = load_own(target, last_entry.as_ref(), &cluster.id).await?;
     // A series belongs to one cluster, even if the next owner has the same ID.
-    last.take_if(|it| it.transferred_us < transferred_us);
+    last.take_if(|it| it.transferred_us < author.transferred_us);
     if last.is_none() && cluster.level < Feature::BackupJournals.level() {
         return Err(BackupError::Failed(
             "the archive cannot start, because the previous release could not restore it after a rollback; run \
@@ -129,9 +129,7 @@ async fn store_next(
 
     let after_last = lost.or(listed).map_or(0, |moment| moment.saturating_add(1));
     let moment = rotation.moment().max(after_last);
-    let mut document = Backup::new(format!("{moment:016x}"));
-    (document.moment, document.cluster) = (moment, cluster.id.clone());
-    document.transferred_us = transferred_us;
+    let mut document = author.clone().new_document(format!("{moment:016x}"), moment);
     let bar = ProgressBar::hidden();
     let copying = Copying::new(connector, target, &bar, rate, READ_TIMEOUT);
     let previous = last.as_ref().and_then(|last| last.interval.as_ref());
@@ -172,7 +170,7 @@ async fn store_next(
     if is_complete
         && position.sequence % STEPS_PER_SWEEP == 0
         && let Err(error) =
-            stops::sweep(target, &cluster.id, &position, gap_end.position.sequence, moment).await
+            stops::sweep(target, &author, &position, gap_end.position.sequence, moment).await
     {
         tracing::info!(%error, "cannot delete the obsolete journals of stopped nodes");
     }

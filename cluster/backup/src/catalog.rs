@@ -125,8 +125,8 @@ pub struct Catalog {
     by_path: RefCell<BTreeMap<String, Summary>>,
     /// Whether this process has found its cluster's marker in the target.
     pub(super) was_owned: Cell<bool>,
-    /// Whether the target belonged to another cluster with the same ID at the last check.
-    pub(super) is_of_namesake: Cell<bool>,
+    /// Receives from each check whether the target is this cluster's, or belongs to another one with the same ID.
+    pub(super) report_ownership: Option<Box<dyn Fn(bool) + Send>>,
     pub(super) users: UserRecorder,
     /// The last backup that was compared with the archive, and whether the archive continues it.
     pub(super) continued: RefCell<Option<(Entry, bool)>>,

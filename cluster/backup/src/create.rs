@@ -90,7 +90,7 @@ async fn back_up(
     let lock = lock.inspect_err(|_| session.was_target_busy.set(true))?;
     let summary = lock.hold(async {
         // The target may have been transferred while this process waited for the lock.
-        marker::claim(target, &cluster, &catalog).await?;
+        let marker = marker::claim(target, &cluster, &catalog).await?;
         let listing = catalog.read(target).await?;
         let begun_us = cluster.now_us();
         let name = unused_name(&listing, begun_us);
@@ -120,9 +120,9 @@ async fn back_up(
             let what = "the addresses belong to different clusters; specify nodes of one cluster";
             return Err(BackupError::Usage(what.to_owned()));
         }
-        let since_us = marker::owned_since(target).await?;
-        let own =
-            Vec::from_iter(listing.of_cluster(&cluster.id).filter(|it| it.begun_us >= since_us));
+        let own = Vec::from_iter(
+            listing.of_cluster(&cluster.id).filter(|it| it.begun_us >= marker.since_us),
+        );
         let last_complete = own.iter().rposition(|it| it.is_complete()).unwrap_or(0);
         check_lost_disks(&backup, &own[last_complete..])?;
         record_damage(connector, target, &cluster, &mut backup).await?;
@@ -136,7 +136,7 @@ async fn back_up(
         backup.sequence =
             Some(listing.backups.last().map_or(0, |last| last.sequence).saturating_add(1));
         backup.begun_us = Some(begun_us);
-        backup.transferred_us = marker::transferred_us(target).await?;
+        backup.transferred_us = marker.author().transferred_us;
         backup.is_standalone = cluster.directories.is_standalone;
         backup.users = users;
         lock.check().await?;

@@ -31,7 +31,7 @@ pub fn delete<'a>(target: &'a Target, name: &'a str) -> LocalBoxFuture<'a, Resul
         // With a wrong key every manifest looks damaged. The marker or an intact manifest proves the key.
         let listing = Catalog::default().read(target).await?;
         let owner = match marker::read(target).await? {
-            Some(owner) => owner,
+            Some(marker) => marker.cluster,
             None => match listing.backups.last() {
                 Some(backup) => backup.cluster.clone(),
                 None => listing.newest()?.cluster.clone(),

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::cluster::micros;
 pub use super::compat::paths::plan_for;
 use super::interval::Position;
-use super::manifest::{ARCHIVE, Backup, Entry, list, list_after, load_supported};
+use super::manifest::{ARCHIVE, Author, Backup, Entry, list, list_after, load_supported};
 use super::target::Target;
 use super::{BackupError, Result};
 
@@ -29,9 +29,8 @@ const RECENT: Duration = Duration::from_secs(600);
 /// Names the newest document of the archive, or a node's newest stop.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Head {
-    cluster: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    transferred_us: Option<u64>,
+    #[serde(flatten)]
+    author: Author,
     pub(super) moment: u64,
     /// The path of the document, without its checksum and extension.
     pub(super) path: String,
@@ -54,9 +53,8 @@ impl Head {
 /// Stores a document in `dir`, and then the head of this name.
 pub(super) async fn store(target: &Target, dir: &str, name: &str, document: &Backup) -> Result<()> {
     document.store(target, dir).await?;
-    let (cluster, path) = (document.cluster.clone(), format!("{dir}/{}", document.name));
-    let Backup { transferred_us, moment, .. } = *document;
-    let head = serde_json::to_vec(&Head { cluster, transferred_us, moment, path });
+    let (author, path) = (document.author(), format!("{dir}/{}", document.name));
+    let head = serde_json::to_vec(&Head { author, moment: document.moment, path });
     // The document is valid without it, and a target may forbid replacing objects.
     if let Err(error) =
         target.put(&format!("{HEADS}/{name}"), head.expect("text and numbers")).await
@@ -76,7 +74,7 @@ pub(super) async fn all(target: &Target, backup: &Backup) -> Result<Vec<Head>> {
     let mut heads = Vec::new();
     for listed in target.list(HEADS).await? {
         let head = load(target, &listed.path, &backup.cluster).await?;
-        heads.extend(head.filter(|it| backup.owns(&it.cluster, it.transferred_us)));
+        heads.extend(head.filter(|it| backup.owns(&it.author)));
     }
     Ok(heads)
 }
@@ -88,7 +86,7 @@ async fn load(target: &Target, path: &str, cluster: &str) -> Result<Option<Head>
         bytes => bytes?,
     };
     let head = bytes.and_then(|bytes| serde_json::from_slice::<Head>(&bytes).ok());
-    Ok(head.filter(|head| head.cluster == cluster))
+    Ok(head.filter(|head| head.author.cluster == cluster))
 }
 
 /// Looks for the files of steps that began only after the document of one of these journals was stored. The files

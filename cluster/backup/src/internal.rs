@@ -41,9 +41,11 @@ pub fn is_awaiting_nodes(session: &Session) -> bool {
     session.incomplete_since.get().is_some()
 }
 
-/// Whether the target belonged to another cluster with the same ID at the last check.
-pub fn is_of_namesake(catalog: &Catalog) -> bool {
-    catalog.is_of_namesake.get()
+/// A catalog that reports after each check whether the target is this cluster's, or of another with the same ID.
+pub fn reporting_catalog(report: impl Fn(bool) + Send + 'static) -> Catalog {
+    let mut catalog = Catalog::default();
+    catalog.report_ownership = Some(Box::new(report));
+    catalog
 }
 
 /// Stores the stop of a node that has crashed, and has not checked the target since. `series` are on its drives.

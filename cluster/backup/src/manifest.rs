@@ -157,6 +157,22 @@ pub(crate) struct StoredFile {
     pub(crate) has_holes: bool,
 }
 
+/// The cluster that stores a document. Its fields are those of [`Backup`].
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Author {
+    pub(super) cluster: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) transferred_us: Option<u64>,
+}
+
+impl Author {
+    /// A document without files.
+    pub(super) fn new_document(self, name: String, moment: u64) -> Backup {
+        let Author { cluster, transferred_us } = self;
+        Backup { moment, cluster, transferred_us, ..Backup::new(name) }
+    }
+}
+
 impl Backup {
     /// When each node created its oldest shard. Shards that were rebuilt on a new drive are younger.
     pub(super) fn created_us(&self) -> BTreeMap<u32, u64> {
@@ -196,14 +212,19 @@ impl Backup {
         }
     }
 
-    /// Whether a document with these fields is of this backup's cluster, and not of one that got the target later.
-    pub(super) fn owns(&self, cluster: &str, transferred_us: Option<u64>) -> bool {
+    pub(super) fn author(&self) -> Author {
+        Author { cluster: self.cluster.clone(), transferred_us: self.transferred_us }
+    }
+
+    /// Whether the author is this backup's cluster, and not one that got the target later.
+    pub(super) fn owns(&self, author: &Author) -> bool {
         let begun_us = self.begun_us.unwrap_or(self.wall().0);
-        cluster == self.cluster && transferred_us <= self.transferred_us.max(Some(begun_us))
+        author.cluster == self.cluster
+            && author.transferred_us <= self.transferred_us.max(Some(begun_us))
     }
 
     pub(super) fn owns_document(&self, document: &Backup) -> bool {
-        self.owns(&document.cluster, document.transferred_us)
+        self.owns(&document.author())
     }
 
     pub(super) fn set_interval(&mut self, interval: Interval) {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::catalog::{Catalog, Listing};
 use super::cluster::{ClusterInfo, Directories, short_id};
 use super::lock::{self, Lock};
-use super::manifest::{self, ARCHIVE, PARTIAL, StoredFile};
+use super::manifest::{self, ARCHIVE, Author, PARTIAL, StoredFile};
 use super::target::Target;
 use super::{BackupError, Connector, Result};
 
@@ -21,13 +21,13 @@ const VERSION: u32 = 1;
 const ARCHIVE_DOCUMENTS_MAX: usize = 32;
 
 #[derive(Serialize, Deserialize)]
-struct Marker {
+pub(super) struct Marker {
     version: u32,
     /// In hex.
-    cluster: String,
+    pub(super) cluster: String,
     /// Backups of this ID that were begun earlier belong to a lost cluster. In microseconds since 2024.
     #[serde(default)]
-    since_us: u64,
+    pub(super) since_us: u64,
     /// Identifies the owner until its first backup. Earlier releases do not store it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     recipient: Option<Recipient>,
@@ -47,9 +47,11 @@ impl Marker {
         Marker { version: VERSION, cluster: cluster.to_owned(), since_us: 0, recipient: None }
     }
 
-    /// `None` if it is missing or damaged.
-    async fn load(target: &Target) -> Result<Option<Marker>> {
-        target.get_hint(PATH).await
+    /// The owner's documents record when it replaced a cluster with the same ID, unless an earlier release made that
+    /// transfer: the owner may then have stored documents without this time.
+    pub(super) fn author(&self) -> Author {
+        let transferred_us = Some(self.since_us).filter(|it| *it > 0 && self.recipient.is_some());
+        Author { cluster: self.cluster.clone(), transferred_us }
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -65,7 +67,7 @@ pub struct Transfer {
     pub previous: Option<String>,
 }
 
-/// Checks that the cluster may write to the target, without changing it. Returns whether the target has a marker.
+/// Checks that the cluster may write to the target, without changing it. Returns the marker, if it has one.
 ///
 /// # Errors
 /// [`BackupError::Usage`] with advice, if the target belongs to another cluster or program.
@@ -73,10 +75,10 @@ pub(super) async fn check(
     target: &Target,
     cluster: &ClusterInfo,
     catalog: &Catalog,
-) -> Result<bool> {
-    let has_marker = check_id(target, &cluster.id, catalog).await?;
-    let is_rebuilt = is_rebuilt(target, cluster, &catalog.read(target).await?).await?;
-    catalog.is_of_namesake.set(is_rebuilt);
+) -> Result<Option<Marker>> {
+    let marker = check_id(target, &cluster.id, catalog).await?;
+    let is_rebuilt = is_rebuilt(marker.as_ref(), cluster, &catalog.read(target).await?);
+    catalog.report_ownership.iter().for_each(|report| report(!is_rebuilt));
     if is_rebuilt {
         let reason = match cluster.directories.is_standalone {
             true => "this node is a copy that was opened with --standalone, and may lack data",
@@ -92,19 +94,20 @@ pub(super) async fn check(
             transfer_command(target)
         )));
     }
-    Ok(has_marker)
+    Ok(marker)
 }
 
 /// Whether another cluster with the same ID has made the newest backup, or has received the target since.
-async fn is_rebuilt(target: &Target, cluster: &ClusterInfo, listing: &Listing) -> Result<bool> {
-    let marker = Marker::load(target).await?.filter(|it| it.cluster == cluster.id);
-    let since_us = marker.as_ref().map_or(0, |it| it.since_us);
-    let recipient = marker.and_then(|it| it.recipient).filter(|_| !listing.backups.is_empty());
+fn is_rebuilt(marker: Option<&Marker>, cluster: &ClusterInfo, listing: &Listing) -> bool {
+    let marker = marker.filter(|it| it.cluster == cluster.id);
+    let since_us = marker.map_or(0, |it| it.since_us);
+    let recipient =
+        marker.and_then(|it| it.recipient.as_ref()).filter(|_| !listing.backups.is_empty());
     let newest = listing.of_cluster(&cluster.id).next_back().filter(|it| it.begun_us >= since_us);
-    let (earlier, missing_nodes, at_us) = match (newest, &recipient) {
+    let (earlier, missing_nodes, at_us) = match (newest, recipient) {
         (Some(it), _) => (&it.directories, &it.missing_nodes, it.begun_us),
         (None, Some(it)) => (&it.directories, &it.missing_nodes, it.at_us),
-        (None, None) => return Ok(false),
+        (None, None) => return false,
     };
     let own = listing.of_cluster(&cluster.id).filter(|it| it.begun_us >= since_us);
     let known = own.fold(None, |known, it| Some(it.directories_after(known.as_ref())));
@@ -114,26 +117,20 @@ async fn is_rebuilt(target: &Target, cluster: &ClusterInfo, listing: &Listing) -
         && (now.were_absent_from(earlier, missing_nodes, at_us)
             || known.is_some_and(|it| !now.is_other_cluster(&it)));
     let former = listing.of_cluster(&cluster.id).filter(|it| it.begun_us < since_us);
-    Ok((now.is_other_cluster(earlier) && !was_absent)
-        || now.only_seem_to_have_joined(earlier, missing_nodes, former.map(|it| &it.directories)))
+    (now.is_other_cluster(earlier) && !was_absent)
+        || now.only_seem_to_have_joined(earlier, missing_nodes, former.map(|it| &it.directories))
 }
 
-/// The time from which the backups with the owner's ID are the owner's, in microseconds since 2024.
+/// The time from which the backups with the owner's ID are the owner's, in microseconds since 2024. It is 0 if the
+/// marker is missing or damaged.
 pub(super) async fn owned_since(target: &Target) -> Result<u64> {
-    Ok(Marker::load(target).await?.map_or(0, |marker| marker.since_us))
+    Ok(target.get_hint::<Option<Marker>>(PATH).await?.map_or(0, |marker| marker.since_us))
 }
 
-/// The same if the owner has replaced a cluster with the same ID. `None` if an earlier release made that transfer, because
-/// the owner may have stored documents without this time.
-pub(super) async fn transferred_us(target: &Target) -> Result<Option<u64>> {
-    let marker = Marker::load(target).await?.filter(|it| it.recipient.is_some());
-    Ok(marker.map(|it| it.since_us).filter(|it| *it > 0))
-}
-
-async fn check_id(target: &Target, cluster: &str, catalog: &Catalog) -> Result<bool> {
+async fn check_id(target: &Target, cluster: &str, catalog: &Catalog) -> Result<Option<Marker>> {
     refuse_data_directory(target)?;
-    let owner = match read(target).await? {
-        Some(owner) => owner,
+    let marker = match read(target).await? {
+        Some(marker) => marker,
         // A new history on an unmounted volume would be hidden when the volume returns.
         None if catalog.was_owned.get() && catalog.read(target).await?.backups.is_empty() => {
             return Err(BackupError::Usage(format!(
@@ -146,36 +143,43 @@ async fn check_id(target: &Target, cluster: &str, catalog: &Catalog) -> Result<b
             let writers = earlier_writers(target, catalog).await;
             // Another process may have claimed the target meanwhile, and written what was found there.
             match read(target).await? {
-                Some(owner) => owner,
+                Some(marker) => marker,
                 None => {
                     let writers = writers?;
                     return match writers.first().filter(|_| !writers.contains(cluster)) {
-                        None => Ok(false),
+                        None => Ok(None),
                         Some(other) => Err(of_another_cluster(target, other, cluster)),
                     };
                 }
             }
         }
     };
-    catalog.was_owned.set(owner == cluster);
-    if owner == cluster { Ok(true) } else { Err(of_another_cluster(target, &owner, cluster)) }
+    let is_own = marker.cluster == cluster;
+    catalog.was_owned.set(is_own);
+    if is_own {
+        Ok(Some(marker))
+    } else {
+        Err(of_another_cluster(target, &marker.cluster, cluster))
+    }
 }
 
 /// The same check, which also creates the marker of a new target or of one that an earlier release wrote.
-pub(super) async fn claim(target: &Target, cluster: &ClusterInfo, catalog: &Catalog) -> Result<()> {
-    if check(target, cluster, catalog).await? {
-        return Ok(());
+pub(super) async fn claim(
+    target: &Target,
+    cluster: &ClusterInfo,
+    catalog: &Catalog,
+) -> Result<Marker> {
+    if let Some(marker) = check(target, cluster, catalog).await? {
+        return Ok(marker);
     }
-    if target.put_new(PATH, Marker::new(&cluster.id).encode()).await? {
+    let marker = Marker::new(&cluster.id);
+    if target.put_new(PATH, marker.encode()).await? {
         catalog.was_owned.set(true);
-        return make_private(target, &cluster.id, catalog).await;
+        return make_private(target, &cluster.id, catalog).await.map(|()| marker);
     }
-    match check(target, cluster, catalog).await? {
-        true => Ok(()),
-        false => Err(BackupError::Failed(format!(
-            "cannot create {target}/{PATH}: it exists, but cannot be read"
-        ))),
-    }
+    check(target, cluster, catalog).await?.ok_or_else(|| {
+        BackupError::Failed(format!("cannot create {target}/{PATH}: it exists, but cannot be read"))
+    })
 }
 
 /// Gives the target to the cluster that `connector` reaches. No backup is changed.
@@ -187,12 +191,14 @@ pub fn transfer<'a>(
         let (info, catalog) = (ClusterInfo::fetch(connector).await?, Catalog::default());
         refuse_data_directory(target)?;
         let (cluster, listing) = (info.id.clone(), catalog.read(target).await?);
-        let is_rebuilt = is_rebuilt(target, &info, &listing).await?;
+        let marker = read(target).await;
+        let intact = marker.as_ref().ok().and_then(Option::as_ref);
+        let is_rebuilt = is_rebuilt(intact, &info, &listing);
         let lost_until_us =
             listing.of_cluster(&cluster).map(|it| it.begun_us.saturating_add(1)).max();
-        let earliest_us = info.now_us().max(owned_since(target).await?.saturating_add(1));
+        let earliest_us = info.now_us().max(intact.map_or(0, |it| it.since_us).saturating_add(1));
         let since_us = lost_until_us.filter(|_| is_rebuilt).map_or(0, |it| it.max(earliest_us));
-        let previous = match read(target).await {
+        let previous = match marker.map(|it| it.map(|it| it.cluster)) {
             Ok(Some(owner)) if owner == cluster && !is_rebuilt => {
                 return Ok(Transfer { cluster, previous: Some(owner) });
             }
@@ -217,11 +223,11 @@ pub fn transfer<'a>(
     })
 }
 
-/// The cluster that the marker names.
-pub(super) async fn read(target: &Target) -> Result<Option<String>> {
+/// The target's marker. One that cannot be used is an error.
+pub(super) async fn read(target: &Target) -> Result<Option<Marker>> {
     let Some(bytes) = target.get(PATH).await? else { return Ok(None) };
     match serde_json::from_slice::<Marker>(&bytes) {
-        Ok(marker) if marker.version <= VERSION => Ok(Some(marker.cluster)),
+        Ok(marker) if marker.version <= VERSION => Ok(Some(marker)),
         Ok(_) => Err(BackupError::Usage(format!(
             "cannot write to {target}: a newer release of Annulus uses this target; use that release"
         ))),

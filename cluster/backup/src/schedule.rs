@@ -191,12 +191,8 @@ impl Plan {
                 self.connector.session.forget(Leases::Archive);
                 return Ok(Archiver::Other);
             }
-            // Read before the claim, so that it is never that of a later owner.
-            let claim = async {
-                let transferred_us = marker::transferred_us(&self.target).await?;
-                marker::claim(&self.target, &cluster, &self.catalog).await.map(|()| transferred_us)
-            };
-            let transferred_us = claim.await.inspect_err(|_| {
+            let claim = marker::claim(&self.target, &cluster, &self.catalog);
+            let marker = claim.await.inspect_err(|_| {
                 // The previous archiver no longer renews the journals.
                 cluster.archived.iter().for_each(|it| self.connector.session.lease(&it.series));
             })?;
@@ -208,7 +204,7 @@ impl Plan {
                 &self.connector,
                 &self.target,
                 &cluster,
-                transferred_us,
+                marker.author(),
                 self.options.rate,
             );
             let stepped = self.connector.session.unless_stopped(step).await;
@@ -222,7 +218,7 @@ impl Plan {
     pub fn probe(&self) -> LocalBoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
-            if marker::check(&self.target, &cluster, &self.catalog).await? {
+            if marker::check(&self.target, &cluster, &self.catalog).await?.is_some() {
                 let path = proof_path(self.own.unwrap_or(0).into());
                 self.target.put(&path, cluster.id.into()).await?;
                 // Only retention needs to delete.

@@ -31,7 +31,9 @@ use super::coverage::MissingShards;
 use super::heads::{self, Head};
 use super::history::{StoredNamespace, add_quorum, all_namespaces, combine};
 use super::interval::{Interval, NodeReport, Position, Times, other_instances};
-use super::manifest::{BACKUPS, Backup, Entry, StoredFile, StoredShard, list, load, load_intact};
+use super::manifest::{
+    Author, BACKUPS, Backup, Entry, StoredFile, StoredShard, list, load, load_intact,
+};
 use super::recorder::{Rotated, Suspended};
 use super::retention::earliest_moment;
 use super::session::Session;
@@ -73,12 +75,13 @@ impl StoppedNode {
             let present = || self.shards.iter().flatten().map(|(_, suspended)| suspended);
             let latest = |of: fn(&Suspended) -> u64| present().map(of).max().unwrap_or(0);
             let (moment, wall_us) = (latest(|it| it.moment), latest(|it| it.open.report.ended_us));
-            let last = heads::last_own(target, &self.cluster, wall_us).await?;
+            let last =
+                last_of_series(target, &self.cluster, wall_us, |it| *it == self.series).await?;
             let next = last.as_ref().and_then(|it| Some(it.interval.as_ref()?.next_position()));
-            let Some((last, next)) = last.zip(next.filter(|it| it.series == self.series)) else {
+            let Some((last, next)) = last.zip(next) else {
                 return Ok(false);
             };
-            let mut document = new_stop(&last, self.node, moment);
+            let mut document = new_stop(last.author(), self.node, moment);
             let (mut reports, mut first) = (Vec::new(), 0);
             let mut missing_shards = MissingShards::default();
             for (shard, suspended) in (0..).zip(&self.shards) {
@@ -163,20 +166,21 @@ pub fn store_without_journal(
 ) -> BoxFuture<'_, Result<()>> {
     Box::pin(async move {
         let cluster = format!("{cluster:032x}");
-        // A backup can precede the first step of the archive.
-        if heads::last_own(target, &cluster, now.0).await?.is_none()
-            && marker::read(target).await?.as_ref() != Some(&cluster)
-        {
-            return Ok(());
-        }
-        let mut owner = Backup::new(String::new());
-        (owner.cluster, owner.transferred_us) = (cluster, marker::transferred_us(target).await?);
-        store_stop(target, node, &new_stop(&owner, node, Timestamp::new(now, 0).0)).await
+        let (last, marker) =
+            (heads::last_own(target, &cluster, now.0).await?, marker::read(target).await);
+        let author = match (marker.map(|it| it.filter(|it| it.cluster == cluster)), last) {
+            (Ok(Some(marker)), _) => marker.author(),
+            // The marker is damaged, or names a cluster that has not archived yet.
+            (Ok(None) | Err(BackupError::Negative(_) | BackupError::Usage(_)), Some(last)) => {
+                last.author()
+            }
+            (marker, _) => return marker.map(drop),
+        };
+        store_stop(target, node, &new_stop(author, node, Timestamp::new(now, 0).0)).await
     })
 }
 
-/// Records that a node runs again, so that no restore takes its last stop for its end. `series` are those on its drives:
-/// a new cluster can have the same ID and nodes, but not the same series.
+/// Records that a node runs again, so that no restore takes its last stop for its end. `series` are those on its drives.
 pub(super) async fn record_restart(
     target: &Target,
     session: &Session,
@@ -188,12 +192,11 @@ pub(super) async fn record_restart(
     let Some(entry) = last.filter(|_| !session.is_stopped()) else { return Ok(()) };
     let Some(stop) = load_intact(target, &entry).await? else { return Ok(()) };
     let Some(own) = series_of(&stop).filter(|it| series.contains(*it)) else { return Ok(()) };
-    let last = heads::last_own(target, &stop.cluster, stop.wall().0).await?;
-    if last.as_ref().and_then(series_of) != Some(own) {
+    if last_of_series(target, &stop.cluster, stop.wall().0, |it| it == own).await?.is_none() {
         return Ok(());
     }
     // The clock is often wrong just after a start.
-    store_stop(target, node, &new_stop(&stop, node, stop.moment.saturating_add(1))).await
+    store_stop(target, node, &new_stop(stop.author(), node, stop.moment.saturating_add(1))).await
 }
 
 /// Stores the stop of a node without a journal that has not checked the target's owner, or its own clock, since its
@@ -206,12 +209,23 @@ pub(super) async fn record_crash(
 ) -> Result<()> {
     let listing = Catalog::default().read(target).await?;
     let Some(backup) = listing.of_cluster(cluster).next_back() else { return Ok(()) };
-    let last = heads::last_own(target, cluster, backup.begun_us).await?;
-    let is_own = |last: &Backup| series_of(last).is_some_and(|it| series.contains(it));
-    let Some(last) = last.filter(is_own) else { return Ok(()) };
+    let last = last_of_series(target, cluster, backup.begun_us, |it| series.contains(it)).await?;
+    let Some(last) = last else { return Ok(()) };
     let stopped = last_stop(target, node).await?.and_then(|it| parse_name(&it.name));
     let newest = stopped.map_or(0, |it| it.0).max(last.moment).max(backup.moment);
-    store_stop(target, node, &new_stop(&last, node, newest.saturating_add(1))).await
+    store_stop(target, node, &new_stop(last.author(), node, newest.saturating_add(1))).await
+}
+
+/// The last document of the archive, if its series `is_own`. A new cluster can have the same ID and nodes, but not the
+/// same series.
+async fn last_of_series(
+    target: &Target,
+    cluster: &str,
+    now_us: u64,
+    is_own: impl Fn(&String) -> bool,
+) -> Result<Option<Backup>> {
+    let last = heads::last_own(target, cluster, now_us).await?;
+    Ok(last.filter(|last| series_of(last).is_some_and(&is_own)))
 }
 
 async fn last_stop(target: &Target, node: u32) -> Result<Option<Entry>> {
@@ -227,12 +241,8 @@ async fn store_stop(target: &Target, node: u32, stop: &Backup) -> Result<()> {
     heads::store(target, STOPS, &format!("stop-n{node}"), stop).await
 }
 
-/// An empty stop of the same cluster as the document `own`.
-fn new_stop(own: &Backup, node: u32, moment: u64) -> Backup {
-    let mut document = Backup::new(format!("{moment:016x}-n{node}"));
-    (document.moment, document.cluster) = (moment, own.cluster.clone());
-    document.transferred_us = own.transferred_us;
-    document
+fn new_stop(author: Author, node: u32, moment: u64) -> Backup {
+    author.new_document(format!("{moment:016x}-n{node}"), moment)
 }
 
 /// The moment and the node in the name of a stop.
@@ -292,7 +302,7 @@ pub(super) async fn load_all(
     }
     let lost = lost.into_iter().filter_map(|(name, error)| {
         let (moment, node) = parse_name(name)?;
-        stops.push(new_stop(backup, node, moment));
+        stops.push(new_stop(backup.author(), node, moment));
         Some(LostStop { moment, error })
     });
     let newest = lost.max_by_key(|it| it.moment);
@@ -332,13 +342,12 @@ pub(super) async fn find_loss(
 /// from the journal `unbroken_from` on. An earlier stop may have the last writes before a gap, and expires with the backups.
 pub(super) async fn sweep(
     target: &Target,
-    cluster: &str,
+    author: &Author,
     position: &Position,
     unbroken_from: u64,
     moment: u64,
 ) -> Result<()> {
     let oldest_moment = list(target, BACKUPS).await?.first().map_or(moment, earliest_moment);
-    let transferred_us = marker::transferred_us(target).await?;
     for entry in list(target, STOPS).await? {
         let Some(stop) = load_intact(target, &entry).await? else { continue };
         let is_passed = stop.interval.as_ref().map_or(stop.moment < moment, |it| {
@@ -347,8 +356,9 @@ pub(super) async fn sweep(
                 it.position.series != position.series || it.position.sequence < position.sequence;
             has_ended && (is_archived || stop.moment < oldest_moment)
         });
-        let is_former_owners = stop.transferred_us < transferred_us && stop.moment >= oldest_moment;
-        if stop.cluster != cluster || is_former_owners || !is_passed {
+        let is_former_owners =
+            stop.transferred_us < author.transferred_us && stop.moment >= oldest_moment;
+        if stop.cluster != author.cluster || is_former_owners || !is_passed {
             continue;
         }
         // No restore reads this stop any more, so the document goes last and an interrupted sweep is completed later.

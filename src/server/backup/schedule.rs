@@ -15,7 +15,7 @@ use annulus_backup::archive::INTERVAL;
 use annulus_backup::catalog::Catalog;
 use annulus_backup::cluster::monotonic_now;
 use annulus_backup::create::BackupOptions;
-use annulus_backup::internal::{is_awaiting_nodes, is_of_namesake, record_restart};
+use annulus_backup::internal::{is_awaiting_nodes, record_restart, reporting_catalog};
 use annulus_backup::loader::Loader;
 use annulus_backup::memory::Memory;
 use annulus_backup::schedule::{
@@ -136,11 +136,13 @@ impl<'a> Scheduler<'a> {
     fn new(node: &'a Arc<Node>, backups: &'a Backups, memory: Arc<Memory>) -> Scheduler<'a> {
         let own = Arc::clone(node);
         let session = Session::stopped_by(move || own.state() == State::Draining);
+        let own = Arc::clone(node);
+        let report = move |is_own| own.update_backups(|it| it.progress.owns_target = is_own);
         Scheduler {
             node,
             backups,
             target: RefCell::default(),
-            catalog: Rc::default(),
+            catalog: Rc::new(reporting_catalog(report)),
             session: Rc::new(session.with_memory(memory)),
             unbroken_from: backups.archive.then(Rc::default),
             retry_pause: Cell::new(RETRY_PAUSE_MIN),
@@ -201,7 +203,6 @@ impl<'a> Scheduler<'a> {
                 | was_unusable
             {
                 error = async { self.plan()?.probe().await }.await.err().map(|it| it.to_string());
-                self.note_owner();
             }
             if let Some(error) = error.as_ref().filter(|_| !was_unusable) {
                 tracing::warn!(
@@ -217,7 +218,6 @@ impl<'a> Scheduler<'a> {
 
     /// `is_excused`: another node would probably have failed too.
     fn note_failure(&self, attempts: &Attempts, is_excused: bool) {
-        self.note_owner();
         let suspect = if is_excused || !self.is_cluster_complete() {
             Suspect::Cluster
         } else {
@@ -230,10 +230,6 @@ impl<'a> Scheduler<'a> {
         } else if attempts.fail(monotonic_now(), suspect) {
             self.node.update_backups(|health| health.yielded_us = Some(host_clocks().wall.0));
         }
-    }
-
-    fn note_owner(&self) {
-        self.node.update_backups(|it| it.progress.owns_target &= !is_of_namesake(&self.catalog));
     }
 
     fn is_cluster_complete(&self) -> bool {
@@ -308,7 +304,6 @@ impl<'a> Scheduler<'a> {
     fn record(&self, event: Event) {
         match event {
             Event::Newest(begun) => self.node.update_backups(|health| {
-                health.progress.owns_target = true;
                 let begun_unix_us =
                     begun.map_or(0, |begun| begun.0.saturating_add(EPOCH_UNIX_MICROS));
                 if health.begun_unix_us != begun_unix_us {

@@ -638,7 +638,7 @@ fn stops_are_deleted_once_the_archive_has_passed_them() {
         fixture.stop(2, 4, 32).await;
         fixture.stop_without_journal(3, 13).await;
         let position = Position::new(SERIES.to_owned(), 3);
-        sweep(&fixture.target, &fixture.backup.cluster, &position, 1, moment(30)).await.unwrap();
+        sweep(&fixture.target, &fixture.backup.author(), &position, 1, moment(30)).await.unwrap();
         for dir in [STOPS, "tails"] {
             let left = fixture.target.list(dir).await.unwrap();
             assert!(left.len() == 1 && left[0].path.contains("-n2"), "{dir}");
@@ -694,7 +694,7 @@ fn stops_stay_restorable_when_the_archive_continues_with_a_gap() {
         let old = Backup::new("2024-01-02T00-00-00Z".to_owned());
         old.store(target, BACKUPS).await.unwrap();
         let position = Position::new(SERIES.to_owned(), 4);
-        sweep(target, &backup.cluster, &position, 3, moment(40)).await.unwrap();
+        sweep(target, &backup.author(), &position, 3, moment(40)).await.unwrap();
         target.delete(&list(target, BACKUPS).await.unwrap()[0].path).await.unwrap();
         fixture.stop(1, 5, 42).await;
 
@@ -705,7 +705,7 @@ fn stops_stay_restorable_when_the_archive_continues_with_a_gap() {
             let options = RestoreOptions::new(None, Point::Time(time(second)), Vec::new());
             assert_eq!(plan(target, &options).await.is_ok(), is_restored, "{second}");
         }
-        sweep(target, &backup.cluster, &position, 3, moment(40)).await.unwrap();
+        sweep(target, &backup.author(), &position, 3, moment(40)).await.unwrap();
         assert_eq!(list(target, STOPS).await.unwrap().len(), 1, "no backup precedes the others");
     });
 }

@@ -12,7 +12,8 @@ use super::heads::{self, Head};
 use super::interval::{Interval, Position};
 use super::manifest::{Backup, Entry, list_archive, load, load_file};
 use super::selection::{Point, first_gap, select};
-use super::stops::{self, Completion, LostStop};
+use super::stop_join::{self, Completion};
+use super::stops::{self, LostStop};
 use super::target::Target;
 use super::{BackupError, Result, legacy};
 
@@ -192,7 +193,7 @@ impl Chain {
         }
         let last_write = stops::last_write(&stops, base, passed.map(|it| &self.intervals[it]));
         self.last_stopped_write = last_write.filter(|it| *it > backup.moment);
-        let added = stops::complete(
+        let added = stop_join::complete(
             &mut self.documents,
             &mut self.intervals,
             base,
@@ -220,7 +221,7 @@ impl Chain {
         gap < self.intervals.len() && self.last_stopped_write > start
     }
 
-    /// See [`stops::end_at_gap`].
+    /// See [`stop_join::end_at_gap`].
     pub(super) async fn end_at_gap(
         &mut self,
         target: &Target,
@@ -231,7 +232,7 @@ impl Chain {
         let is_open = gap < self.intervals.len() || !self.ends_with_stops();
         let Some(base) = backup.interval.as_ref().filter(|_| is_open) else { return Ok(false) };
         let (stops, _) = stops::load_all(target, backup, &[]).await?;
-        self.has_replaced_gap = stops::end_at_gap(
+        self.has_replaced_gap = stop_join::end_at_gap(
             &mut self.documents,
             &mut self.intervals,
             base,

@@ -123,6 +123,7 @@ mod snapshots;
 pub mod sorter;
 mod source;
 mod spool;
+mod stop_join;
 #[doc(hidden)]
 pub mod stops;
 mod survey;

@@ -1,11 +1,13 @@
 //! The end of a constructed archive of three nodes: with stops, and with missing files.
 
+use std::collections::BTreeMap;
+
 use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_node::metadata::namespaces::Settings;
 use indicatif::ProgressBar;
 
 use super::*;
-use crate::history::{Change, Quorum, namespaces_at};
+use crate::history::{Change, Quorum, StoredNamespace, namespaces_at};
 use crate::manifest::{ARCHIVE, format_time};
 use crate::plan::{RestoreOptions, plan};
 use crate::recorder::{OpenArchive, ShardReport, SuspendedJournal};

@@ -224,6 +224,16 @@ fn rebuilt_cluster_with_same_id_is_refused_and_deletes_nothing() {
         std::thread::sleep(Duration::from_millis(1_100));
         let _ = back_up(&new, &target, &["--keep", "1s"]).expect_code(0);
     }
+    // The marker is not the only record of the transfer.
+    for is_damaged in [true, false] {
+        remove_marker(&target);
+        if is_damaged {
+            write(&target.join("ANNULUS-CLUSTER"));
+            let _ = new.cli(&["backup", "transfer", text(&target)]).expect_code(0);
+        }
+        std::thread::sleep(Duration::from_millis(1_100));
+        let _ = back_up(&new, &target, &["--keep", "1s"]).expect_code(0);
+    }
     let listed = list(&target);
     assert_eq!((listed.len(), &listed[0]["name"]), (2, &real["name"]));
     let name = real["name"].as_str().unwrap();

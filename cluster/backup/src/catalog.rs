@@ -9,14 +9,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::time::{Instant, UNIX_EPOCH};
+use std::time::Instant;
 
-use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_node::units::Size;
 use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 
-use super::cluster::{Directories, micros, monotonic_now, short_id};
+use super::cluster::{Directories, monotonic_now, short_id};
 use super::interval::Position;
 use super::manifest::{self, BACKUPS, Backup, Entry, Loss};
 use super::target::Target;
@@ -35,6 +34,9 @@ pub struct Summary {
     pub(super) sequence: u64,
     /// When it was begun, in microseconds since 2024.
     pub(super) begun_us: u64,
+    /// See [`Backup::transferred_us`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) transferred_us: Option<u64>,
     bytes: u64,
     pub(super) directories: Directories,
     /// The members that it lacks.
@@ -70,12 +72,6 @@ impl Summary {
     }
 
     pub(super) fn of(entry: Entry, backup: &Backup) -> Summary {
-        // In earlier releases the moment is that of the last write, and the name follows the clock of the command's
-        // host. The later of the two never lets a backup expire early.
-        let begun_us = backup.begun_us.unwrap_or_else(|| {
-            let named = entry.started_at().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-            backup.wall().0.max(named.map_or(0, micros).saturating_sub(EPOCH_UNIX_MICROS))
-        });
         let created_us = backup.created_us();
         let shards = backup.shards.iter().map(|it| (it.node, it.created));
         let younger_us = shards.filter(|(node, at)| *at > created_us[node]).collect();
@@ -84,7 +80,8 @@ impl Summary {
             cluster: backup.cluster.clone(),
             moment: backup.moment,
             sequence: backup.sequence.unwrap_or(0),
-            begun_us,
+            begun_us: backup.begun_us(),
+            transferred_us: backup.transferred_us,
             bytes: backup.bytes(),
             directories: Directories {
                 created_us,

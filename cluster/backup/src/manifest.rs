@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_engine::model::{Timestamp, WallMicros};
@@ -14,6 +14,7 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::bad_ranges::BadRanges;
+use super::cluster::micros;
 pub use super::compat::paths::find;
 use super::coverage::MissingShards;
 use super::history::StoredNamespace;
@@ -212,15 +213,24 @@ impl Backup {
         }
     }
 
+    /// When a backup was begun, in microseconds since 2024.
+    pub(super) fn begun_us(&self) -> u64 {
+        // In earlier releases the moment is that of the last write, and the name follows the clock of the command's
+        // host. The later of the two never lets a backup expire early.
+        self.begun_us.unwrap_or_else(|| {
+            let named = parse_name(&self.name).and_then(|it| it.duration_since(UNIX_EPOCH).ok());
+            self.wall().0.max(named.map_or(0, micros).saturating_sub(EPOCH_UNIX_MICROS))
+        })
+    }
+
     pub(super) fn author(&self) -> Author {
         Author { cluster: self.cluster.clone(), transferred_us: self.transferred_us }
     }
 
     /// Whether the author is this backup's cluster, and not one that got the target later.
     pub(super) fn owns(&self, author: &Author) -> bool {
-        let begun_us = self.begun_us.unwrap_or(self.wall().0);
         author.cluster == self.cluster
-            && author.transferred_us <= self.transferred_us.max(Some(begun_us))
+            && author.transferred_us <= self.transferred_us.max(Some(self.begun_us()))
     }
 
     pub(super) fn owns_document(&self, document: &Backup) -> bool {
@@ -368,9 +378,13 @@ impl Entry {
 
     /// When it was begun, as its name says.
     pub(crate) fn started_at(&self) -> Option<SystemTime> {
-        let (date, time) = self.name.split_once('T')?;
-        humantime::parse_rfc3339(&format!("{date}T{}", time.replace('-', ":"))).ok()
+        parse_name(&self.name)
     }
+}
+
+fn parse_name(name: &str) -> Option<SystemTime> {
+    let (date, time) = name.split_once('T')?;
+    humantime::parse_rfc3339(&format!("{date}T{}", time.replace('-', ":"))).ok()
 }
 
 fn entry_of(dir: &str, path: &str) -> Option<Entry> {

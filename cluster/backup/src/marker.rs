@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::catalog::{Catalog, Listing};
 use super::cluster::{ClusterInfo, Directories, short_id};
 use super::lock::{self, Lock};
-use super::manifest::{self, ARCHIVE, Author, PARTIAL, StoredFile};
+use super::manifest::{self, ARCHIVE, Author, Backup, PARTIAL, StoredFile};
 use super::target::Target;
 use super::{BackupError, Connector, Result};
 
@@ -43,8 +43,20 @@ struct Recipient {
 }
 
 impl Marker {
-    fn new(cluster: &str) -> Marker {
-        Marker { version: VERSION, cluster: cluster.to_owned(), since_us: 0, recipient: None }
+    fn new(cluster: &ClusterInfo, since_us: u64) -> Marker {
+        let recipient = Some(Recipient {
+            directories: cluster.directories.clone(),
+            missing_nodes: cluster.missing_nodes.clone(),
+            at_us: cluster.now_us(),
+        });
+        Marker { version: VERSION, cluster: cluster.id.clone(), since_us, recipient }
+    }
+
+    /// For a cluster that continues its own backups. They show whether it once replaced another with the same ID.
+    /// `listing` must not come from the cache, from which earlier releases drop that time.
+    fn continuing(cluster: &ClusterInfo, listing: &Listing) -> Marker {
+        let transfers_us = listing.of_cluster(&cluster.id).filter_map(|it| it.transferred_us);
+        Marker::new(cluster, transfers_us.max().unwrap_or(0))
     }
 
     /// The owner's documents record when it replaced a cluster with the same ID, unless an earlier release made that
@@ -121,10 +133,13 @@ fn is_rebuilt(marker: Option<&Marker>, cluster: &ClusterInfo, listing: &Listing)
         || now.only_seem_to_have_joined(earlier, missing_nodes, former.map(|it| &it.directories))
 }
 
-/// The time from which the backups with the owner's ID are the owner's, in microseconds since 2024. It is 0 if the
-/// marker is missing or damaged.
-pub(super) async fn owned_since(target: &Target) -> Result<u64> {
-    Ok(target.get_hint::<Option<Marker>>(PATH).await?.map_or(0, |marker| marker.since_us))
+/// When the backup's cluster replaced another with the same ID, in microseconds since 2024. If the backup does not
+/// record that, it is the time of the last such transfer, or 0.
+pub(super) async fn owned_since(target: &Target, backup: &Backup) -> Result<u64> {
+    match backup.transferred_us {
+        Some(transferred_us) => Ok(transferred_us),
+        None => Ok(target.get_hint::<Option<Marker>>(PATH).await?.map_or(0, |it| it.since_us)),
+    }
 }
 
 async fn check_id(target: &Target, cluster: &str, catalog: &Catalog) -> Result<Option<Marker>> {
@@ -172,7 +187,7 @@ pub(super) async fn claim(
     if let Some(marker) = check(target, cluster, catalog).await? {
         return Ok(marker);
     }
-    let marker = Marker::new(&cluster.id);
+    let marker = Marker::continuing(cluster, &Catalog::read_checked(target).await?);
     if target.put_new(PATH, marker.encode()).await? {
         catalog.was_owned.set(true);
         return make_private(target, &cluster.id, catalog).await.map(|()| marker);
@@ -190,37 +205,42 @@ pub fn transfer<'a>(
     Box::pin(async move {
         let (info, catalog) = (ClusterInfo::fetch(connector).await?, Catalog::default());
         refuse_data_directory(target)?;
-        let (cluster, listing) = (info.id.clone(), catalog.read(target).await?);
-        let marker = read(target).await;
-        let intact = marker.as_ref().ok().and_then(Option::as_ref);
-        let is_rebuilt = is_rebuilt(intact, &info, &listing);
-        let lost_until_us =
-            listing.of_cluster(&cluster).map(|it| it.begun_us.saturating_add(1)).max();
-        let earliest_us = info.now_us().max(intact.map_or(0, |it| it.since_us).saturating_add(1));
-        let since_us = lost_until_us.filter(|_| is_rebuilt).map_or(0, |it| it.max(earliest_us));
-        let previous = match marker.map(|it| it.map(|it| it.cluster)) {
-            Ok(Some(owner)) if owner == cluster && !is_rebuilt => {
-                return Ok(Transfer { cluster, previous: Some(owner) });
-            }
-            Ok(Some(owner)) => Some(owner),
-            Ok(None) => earlier_writers(target, &catalog).await.map(|_| None)?,
-            // A readable backup shows that the key is right and the marker is damaged.
-            Err(damage @ BackupError::Negative(_)) => match listing.backups.is_empty() {
-                true => return Err(damage),
-                false => None,
-            },
-            Err(error) => return Err(error),
-        };
-        let recipient = Some(Recipient {
-            at_us: info.now_us(),
-            directories: info.directories,
-            missing_nodes: info.missing_nodes,
-        });
-        let marker = Marker { since_us, recipient, ..Marker::new(&cluster) };
-        // The previous owner must not be in the middle of a backup.
-        Lock::take(target).await?.hold(target.put(PATH, marker.encode())).await?;
-        Ok(Transfer { cluster, previous })
+        let (previous, marker) = plan_transfer(target, &info, &catalog).await?;
+        if marker.is_some() {
+            // The previous owner may complete a backup until the lock is taken.
+            let replace = async {
+                let (_, marker) = plan_transfer(target, &info, &catalog).await?;
+                let Some(marker) = marker else { return Ok(()) };
+                target.put(PATH, marker.encode()).await
+            };
+            Lock::take(target).await?.hold(replace).await?;
+        }
+        Ok(Transfer { cluster: info.id, previous })
     })
+}
+
+/// The cluster that the marker names, and the marker that gives the target to `cluster`, unless that is its owner.
+async fn plan_transfer(
+    target: &Target,
+    cluster: &ClusterInfo,
+    catalog: &Catalog,
+) -> Result<(Option<String>, Option<Marker>)> {
+    let listing = Catalog::read_checked(target).await?;
+    let old = match read(target).await {
+        Ok(None) => earlier_writers(target, catalog).await.map(|_| None)?,
+        // A readable backup shows that the key is right and the marker is damaged.
+        Err(BackupError::Negative(_)) if !listing.backups.is_empty() => None,
+        old => old?,
+    };
+    let new = if is_rebuilt(old.as_ref(), cluster, &listing) {
+        let times_us = listing.of_cluster(&cluster.id).map(|it| it.begun_us);
+        let last_us = times_us.chain(old.as_ref().map(|it| it.since_us)).max().unwrap_or(0);
+        Some(Marker::new(cluster, cluster.now_us().max(last_us.saturating_add(1))))
+    } else {
+        let is_owner = old.as_ref().is_some_and(|it| it.cluster == cluster.id);
+        (!is_owner).then(|| Marker::continuing(cluster, &listing))
+    };
+    Ok((old.map(|it| it.cluster), new))
 }
 
 /// The target's marker. One that cannot be used is an error.

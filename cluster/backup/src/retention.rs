@@ -77,7 +77,7 @@ pub(super) async fn apply(
     keep: Option<Duration>,
 ) -> Result<Removal> {
     let cluster = newest.cluster.as_str();
-    let since_us = super::marker::owned_since(target).await?;
+    let since_us = super::marker::owned_since(target, newest).await?;
     let own: Vec<&Summary> =
         listing.of_cluster(cluster).filter(|backup| backup.begun_us >= since_us).collect();
     let (expired, warning) = choose_expired(&own, keep);

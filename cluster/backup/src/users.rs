@@ -197,7 +197,7 @@ async fn earlier_with_users(
 ) -> Result<Backup> {
     let listing = Catalog::default().read(target).await?;
     // Backups from before a transfer belong to another cluster with the same ID.
-    let since_us = marker::owned_since(target).await?;
+    let since_us = marker::owned_since(target, backup).await?;
     let is_after_transfer = backup.begun_us.is_some_and(|it| it >= since_us);
     let newest_first = listing.of_cluster(&backup.cluster).rev();
     let earlier = newest_first.skip_while(|it| it.entry.name != backup.name).skip(1);

@@ -184,7 +184,6 @@ async fn follow(plan: &Plan, is_json: bool) {
             wait(session, plan.unbroken_from.as_ref(), due.min(CHECK_INTERVAL)).await;
         }
     };
-    // The archive continues only backups that were begun after it.
     archive().await;
     join(archiving, backing_up).await;
 }

@@ -142,6 +142,10 @@ impl Plan {
             report(Event::Deferred);
             return Ok(recheck(self.every));
         }
+        // The archive continues only backups that were begun after it. If it fails, its next step reports that.
+        if gap_end.is_none() {
+            let _ = self.archive().await;
+        }
         let created = create(&self.connector, &self.target, &options, &ProgressBar::hidden()).await;
         // An operator is making the backup, or the node that stood in for this one. Its age reveals one that never ends.
         if self.connector.session.was_target_busy.take() && self.own.is_some() {
@@ -183,6 +187,7 @@ impl Plan {
     pub fn archive(&self) -> LocalBoxFuture<'_, Result<Archiver>> {
         Box::pin(async move {
             let Some(unbroken_from) = &self.unbroken_from else { return Ok(Archiver::Other) };
+            let _stepping = self.connector.session.stepping.lock().await;
             let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
             if !self.is_responsible(&cluster)? {
                 unbroken_from.take();

@@ -40,6 +40,8 @@ pub struct Session {
     next_reads: RefCell<BTreeMap<Option<u32>, Instant>>,
     /// Since when the archive lacks a node that it needs and that may return.
     pub(super) incomplete_since: Cell<Option<Instant>>,
+    /// Held during a step of the archive.
+    pub(super) stepping: futures_util::lock::Mutex<()>,
     pub(super) memory: Arc<Memory>,
     is_stopped: Option<Box<dyn Fn() -> bool>>,
     /// Without it, notices are logged.

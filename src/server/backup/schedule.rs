@@ -177,7 +177,6 @@ impl<'a> Scheduler<'a> {
             }
         };
         let work = async {
-            // The archive continues only backups that were begun after it.
             if self.backups.archive {
                 self.archive().await;
             }

@@ -380,3 +380,26 @@ fn clusters_with_the_same_id_keep_their_archives_apart() {
         assert_eq!(other.cli(&["scan", "--ns", key]).expect_code(0).text().trim(), key);
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn first_backup_after_a_transfer_is_continued() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let _ = setup(dir.path(), "former").start().cli(&["backup", text(&target)]).expect_code(0);
+    let owner = archiving(setup(dir.path(), "owner"), &target).start();
+    eventually("the target is refused", LONG, || {
+        owner.status().to_string().contains("backup transfer")
+    });
+    let _ = owner.cli(&["backup", "transfer", text(&target)]).expect_code(0);
+    eventually("a backup is made", LONG, || documents(&target, "backups").len() > 1);
+    put(&owner, "last");
+    owner.terminate();
+
+    let list = annulus(["backup", "list", text(&target), "--json"]).expect_code(0).json();
+    let name = list["backups"][1]["name"].as_str().unwrap();
+    let other = setup(dir.path(), "other").start();
+    let line = ["restore", text(&target), "--backup", name, "--at", "latest"];
+    let _ = other.cli(&line).expect_code(0);
+    let _ = other.cli(&["get", "last"]).expect_code(0);
+}

@@ -553,6 +553,29 @@ fn backup_without_users_does_not_hide_those_of_an_earlier_one() {
 
 #[test]
 #[ignore = "slow"]
+fn users_that_change_just_before_a_stop_are_archived() {
+    let dir = scratch();
+    let (key, target) = (key_file(dir.path()), dir.path().join("target"));
+    let (old, ann, shop) = with_shop(&Setup::new(dir.path().join("old")));
+    let setup = old.terminate().0.with("backup", target.to_str().unwrap());
+    let setup = setup.with("backup-archive", "true").with("backup-key-file", &key);
+    let old = setup.with("backup-users", "true").start();
+    let target = format!("{} --key-file {key}", target.display());
+    eventually("the node has made a backup", Duration::from_secs(120), || {
+        annulus(format!("backup list {target} --json").split(' ')).text().contains("has_users")
+    });
+    expect(0, &ann, &old, "user drop shop");
+    let (late, _) = expect(0, &ann, &old, "user add late --read carts");
+    old.terminate();
+
+    let new = Setup::new(dir.path().join("new")).start();
+    expect(0, "", &new, &format!("restore {target} --users --at latest"));
+    expect(3, &shop, &new, "get 7 --ns carts");
+    assert_eq!(expect(0, &late, &new, "get 7 --ns carts").0, "apples");
+}
+
+#[test]
+#[ignore = "slow"]
 fn separately_restored_users_follow_renamed_namespaces() {
     let dir = scratch();
     let (key, target) = (key_file(dir.path()), dir.path().join("target"));

@@ -49,6 +49,8 @@ pub(super) struct ClusterInfo {
     pub(super) damaged: BTreeSet<u32>,
     /// The losses that the newest schema records.
     pub(super) losses: Vec<LossReport>,
+    /// The epoch of that schema. Earlier releases do not report it.
+    pub(super) schema_epoch: Option<u64>,
     /// The format version that the cluster has finalized.
     pub(super) level: u16,
     /// The last journals that the archive has stored, according to the nodes.
@@ -115,6 +117,7 @@ impl ClusterInfo {
         let damaged = status.details.iter().filter(|(_, it)| it.faults.contains(Fault::Damaged));
         let damaged = damaged.map(|(id, _)| *id).collect();
         let losses = status.membership().map(|it| it.losses.clone()).unwrap_or_default();
+        let schema_epoch = status.membership().map(|it| it.schema_epoch);
         let replied = status.details.values().filter(|it| it.created_us.is_some());
         let outages: Option<Vec<Outage>> = replied.map(|it| it.faults.outage()).collect();
         let outage = outages.and_then(|all| all.first().copied());
@@ -136,6 +139,7 @@ impl ClusterInfo {
             rebuilding,
             damaged,
             losses,
+            schema_epoch,
             archived,
             outage,
             wall_us,

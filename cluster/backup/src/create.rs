@@ -138,7 +138,7 @@ async fn back_up(
         backup.begun_us = Some(begun_us);
         backup.transferred_us = marker.author().transferred_us;
         backup.is_standalone = cluster.directories.is_standalone;
-        backup.users = users;
+        (backup.users_epoch, backup.users) = (users.as_ref().and(cluster.schema_epoch), users);
         lock.check().await?;
         backup.store(target, BACKUPS).await?;
         let removal = async {

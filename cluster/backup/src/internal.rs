@@ -48,6 +48,11 @@ pub fn reporting_catalog(report: impl Fn(bool) + Send + 'static) -> Catalog {
     catalog
 }
 
+/// Adds the users of the node's schema to its stop.
+pub fn add_users(stopped: &mut stops::StoppedNode, schema: &Schema) {
+    stopped.users = Some((schema.epoch(), annulus_node::commands::export_users(schema)));
+}
+
 /// Stores the stop of a node that has crashed, and has not checked the target since. `series` are on its drives.
 pub async fn record_crash(
     target: &Target,

@@ -71,6 +71,9 @@ pub struct Backup {
     /// Only if they were requested, which requires encryption: see [`super::users`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub users: Option<UserSet>,
+    /// The schema epoch of `users`. Earlier releases ignore it, and the users of a stop.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) users_epoch: Option<u64>,
     /// Only in the archive, whose documents have the writes of some seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) link: Option<Link>,
@@ -202,6 +205,7 @@ impl Backup {
             namespaces: Vec::new(),
             shards: Vec::new(),
             users: None,
+            users_epoch: None,
             link: None,
             interval: None,
             spread_ms: None,

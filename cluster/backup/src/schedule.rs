@@ -198,6 +198,7 @@ impl Plan {
             }
             let claim = marker::claim(&self.target, &cluster, &self.catalog);
             let marker = claim.await.inspect_err(|_| {
+                unbroken_from.take();
                 // The previous archiver no longer renews the journals.
                 cluster.archived.iter().for_each(|it| self.connector.session.lease(&it.series));
             })?;
@@ -236,7 +237,10 @@ impl Plan {
     async fn record_users(&self, cluster: &ClusterInfo) -> Result<()> {
         let now_us = cluster.now_us();
         let users = users::export(&self.connector, &self.target).await?;
-        self.catalog.users.store(&self.target, &cluster.id, now_us, users).await
+        self.catalog
+            .users
+            .store(&self.target, &cluster.id, now_us, users, cluster.schema_epoch)
+            .await
     }
 
     /// Fails if the newest backup of another node is not in `listing`, which must be more recent than `cluster`. Names

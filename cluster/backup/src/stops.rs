@@ -20,7 +20,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use annulus_engine::model::{Timestamp, WallMicros};
-use annulus_node::commands::JOURNAL_DIR;
+use annulus_node::commands::{JOURNAL_DIR, UserSet};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::future::{BoxFuture, LocalBoxFuture};
@@ -53,6 +53,8 @@ pub struct StoppedNode {
     instance: u64,
     /// By shard: the directory of the series on its drive, and its journals. `None` if the drive has failed.
     shards: Vec<Option<(PathBuf, Suspended)>>,
+    /// The epoch of the node's schema and its users, if they are archived.
+    pub(super) users: Option<(u64, UserSet)>,
 }
 
 impl StoppedNode {
@@ -64,7 +66,14 @@ impl StoppedNode {
         instance: u64,
         shards: Vec<Option<(PathBuf, Suspended)>>,
     ) -> Self {
-        StoppedNode { cluster: format!("{cluster:032x}"), node, series, instance, shards }
+        StoppedNode {
+            cluster: format!("{cluster:032x}"),
+            node,
+            series,
+            instance,
+            shards,
+            users: None,
+        }
     }
 
     /// Stores the journals that the archive lacks. Returns false if the target's archive is not this series, which
@@ -81,6 +90,10 @@ impl StoppedNode {
                 return Ok(false);
             };
             let mut document = new_stop(last.author(), self.node, moment);
+            // A node that has missed a step may have missed a change of the users that left no record.
+            if target.is_encrypted() && latest(|it| it.open.sequence) >= next.sequence {
+                (document.users_epoch, document.users) = self.users.clone().unzip();
+            }
             let (mut reports, mut first) = (Vec::new(), 0);
             let mut missing_shards = MissingShards::default();
             for (shard, suspended) in (0..).zip(&self.shards) {

@@ -2,7 +2,7 @@
 //!
 //! The archiver fetches the users before each step. If they have changed, it stores all of them as
 //! `users/CLUSTER/TIME.json`, where `TIME` is that of the fetch in hexadecimal microseconds since 2024. Earlier releases
-//! ignore these objects.
+//! ignore these objects. A node that stops adds its users to its stop, because no further step may follow.
 //!
 //! Invariant: a change counts from the fetch before it, so a restore may apply it one step early, but never late.
 
@@ -23,6 +23,8 @@ struct Record {
     /// In microseconds since 2024.
     since_us: u64,
     users: UserSet,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    schema_epoch: Option<u64>,
 }
 
 /// What this process has last fetched and stored.
@@ -35,6 +37,8 @@ pub(super) struct UserRecorder {
 pub(super) struct UsersAt {
     /// `None` if nothing was recorded up to that time.
     pub(super) then: Option<UserSet>,
+    /// The schema epoch of those users, or of the backup's.
+    pub(super) epoch: Option<u64>,
     /// The newest record, if it is a later one.
     pub(super) newest: Option<UserSet>,
 }
@@ -47,12 +51,13 @@ impl UserRecorder {
         cluster: &str,
         now_us: u64,
         users: UserSet,
+        schema_epoch: Option<u64>,
     ) -> Result<()> {
         let (since_us, is_known) = match &*self.last.borrow() {
             Some(last) => (last.since_us.min(now_us), last.users == users),
             None => (now_us.saturating_sub(micros(ARCHIVE_STEP)), false),
         };
-        let record = Record { since_us, users };
+        let record = Record { since_us, users, schema_epoch };
         if !is_known {
             let bytes = serde_json::to_vec(&record).expect("text and numbers");
             target.put(&format!("{}/{now_us:016x}.json", dir(cluster)), bytes).await?;
@@ -72,7 +77,7 @@ pub(super) async fn at(target: &Target, backup: &Backup, time_us: u64) -> Result
     let records = list(target, &backup.cluster).await?;
     // Only the first record that was fetched after that time can count from before it.
     let first_later = records.partition_point(|(fetched_us, _)| *fetched_us <= time_us);
-    let mut found = UsersAt { then: None, newest: None };
+    let mut found = UsersAt { then: None, epoch: backup.users_epoch, newest: None };
     let mut candidates = &records[..records.len().min(first_later + 1)];
     while let Some(((fetched_us, path), earlier)) = candidates.split_last() {
         if backup.begun_us.is_some_and(|begun_us| *fetched_us < begun_us) {
@@ -81,7 +86,7 @@ pub(super) async fn at(target: &Target, backup: &Backup, time_us: u64) -> Result
         }
         let record = load(target, path).await?;
         if record.since_us <= time_us {
-            found.then = Some(record.users);
+            (found.then, found.epoch) = (Some(record.users), record.schema_epoch);
             break;
         }
         candidates = earlier;
@@ -154,7 +159,7 @@ mod tests {
             assert!(at(&target, &backup, 30 * SECOND).await.unwrap().then.is_none());
             for (second, name) in [(10, "a"), (20, "b"), (30, "b"), (40, "c"), (50, "c"), (60, "d")]
             {
-                recorder.store(&target, "a", second * SECOND, users(name)).await.unwrap();
+                recorder.store(&target, "a", second * SECOND, users(name), None).await.unwrap();
             }
             assert_eq!(list(&target, "a").await.unwrap().len(), 4);
             for (second, then) in

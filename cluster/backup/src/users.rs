@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 use super::catalog::Catalog;
 use super::manifest::{self, Backup};
 use super::target::Target;
-use super::{BackupError, Connector, Result, backup_error, marker, user_history};
+use super::{BackupError, Connector, Result, backup_error, marker, stops, user_history};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -97,7 +97,9 @@ impl UserRestore {
                 |error| BackupError::Negative(format!("the backup {name} is damaged: {error}"));
             let mut warning = None;
             if let Some(time_us) = time_us {
-                let found = user_history::at(target, backup, time_us).await?;
+                let mut found = user_history::at(target, backup, time_us).await?;
+                let (stops, _) = stops::load_all(target, backup, &[]).await?;
+                found.then = of_stops(stops, backup, time_us, found.epoch).or(found.then);
                 if found.then.is_none() && time_us > backup.wall().0 {
                     warning = Some(format!(
                         "the archive has not recorded the users, so they are those of the backup {name}. Users and secrets \
@@ -184,6 +186,22 @@ impl UserRestore {
             })
         })
     }
+}
+
+/// The newest users of the nodes that stopped in the step that contains this time, unless they precede `epoch_min`.
+pub(super) fn of_stops(
+    mut stops: Vec<Backup>,
+    backup: &Backup,
+    time_us: u64,
+    epoch_min: Option<u64>,
+) -> Option<UserSet> {
+    let base = backup.interval.as_ref()?;
+    stops.retain(|stop| {
+        let own = stop.interval.as_ref().filter(|it| base.anchor(&it.position.series).is_some());
+        let times = own.and_then(|it| it.times).filter(|_| stop.users_epoch >= epoch_min);
+        times.is_some_and(|it| (it.began_us..=it.ended_us).contains(&time_us))
+    });
+    stops.into_iter().max_by_key(|it| it.users_epoch)?.users
 }
 
 /// For a backup without users, such as a manual one between scheduled ones: the last one before it that has them.

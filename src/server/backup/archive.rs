@@ -15,7 +15,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use annulus_backup::BackupError;
-use annulus_backup::internal::record_crash;
+use annulus_backup::internal::{add_users, record_crash};
 use annulus_backup::recorder::Recorder;
 use annulus_backup::stops::{StoppedNode, store_without_journal};
 use annulus_backup::target::Target;
@@ -113,7 +113,10 @@ pub(crate) fn store_last_writes(node: &Node, timeout: Duration) {
         (shards.iter().flatten().count() >= needed)
             .then(|| StoppedNode::new(identity.cluster, identity.node.0, name, instance, shards))
     });
-    let stopped: Vec<StoppedNode> = stopped.collect();
+    let mut stopped: Vec<StoppedNode> = stopped.collect();
+    if node.settings.backup_users() {
+        stopped.iter_mut().for_each(|it| add_users(it, &node.schema()));
+    }
     let is_stalled = node.drives().iter().any(|it| it.state.stalled_seconds() > 0);
     let timeout = timeout.max(if is_stalled && may_be_partial(node) {
         STALLED_STORE_TIMEOUT

@@ -786,3 +786,21 @@ fn crash_is_recorded_only_by_the_owner_and_until_the_next_step() {
         assert_eq!(fixture.latest().await, Ok(time(20)));
     });
 }
+
+#[test]
+fn users_of_a_stop_count_only_in_its_step_and_series_and_unless_they_are_older() {
+    let backup = document(String::new(), Position::new("backup".to_owned(), 1), &ALL, (4, 5));
+    let stop = |series: &str, epoch: u64| {
+        let mut stop = document(String::new(), Position::new(series.to_owned(), 2), &[1], (10, 15));
+        let users = UserSet { users_base64: epoch.to_string(), ..UserSet::default() };
+        (stop.users_epoch, stop.users) = (Some(epoch), Some(users));
+        stop
+    };
+    for (second, epoch_min, chosen) in
+        [(12, 8, Some("8")), (12, 9, None), (9, 0, None), (16, 0, None)]
+    {
+        let stops = vec![stop(SERIES, 8), stop(SERIES, 7), stop("archive-2", 9)];
+        let users = crate::users::of_stops(stops, &backup, time(second), Some(epoch_min));
+        assert_eq!(users.map(|it| it.users_base64).as_deref(), chosen, "{second} {epoch_min}");
+    }
+}

@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use annulus_backup::chain::has_newer_writes;
 use annulus_backup::heads::plan_for;
+use annulus_backup::internal::last_before_loss;
 use annulus_backup::manifest::{format_time, unix_ms};
 use annulus_backup::nodes::name_nodes;
 use annulus_backup::plan::{Plan, RestoreOptions};
@@ -58,6 +59,12 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
         }
         for loss in plan.losses() {
             print_error(&format!("warning: {loss}; this restore uses a later backup"));
+        }
+        if let Ok(Some(name)) = last_before_loss(&target, &plan.backup, &options.namespaces).await {
+            print_error(&format!(
+                "warning: the cluster lost data after the backup {name}; this restore uses a later backup. For the \
+                 state before that loss, use `--backup {name}`"
+            ));
         }
         let users = match arguments.users {
             true => {

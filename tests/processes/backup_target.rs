@@ -300,6 +300,34 @@ fn cluster_keeps_its_target_if_only_a_node_that_the_last_backup_lacks_keeps_its_
 
 #[test]
 #[ignore = "slow"]
+fn restore_after_a_recovery_names_the_last_backup_before_it() {
+    let dir = scratch();
+    let (target, port) = (dir.path().join("target"), free_ports(1, 6));
+    let address = |index: u16| format!("127.0.0.1:{}", port + index);
+    let members = [0, 1, 2].map(address).join(",");
+    let [first, second, third] = [("a", 0), ("b", 1), ("c", 2)].map(|(name, index)| {
+        let setup = setup(dir.path(), name).with("peer-listen", &address(index));
+        setup.with("listen", &address(index + 3)).with("join", &members).start()
+    });
+    let succeed = |node: &Server, line: &[&str]| {
+        eventually(line[0], WAIT_TIMEOUT, || node.cli(line).code == 0);
+    };
+    succeed(&first, &["finalize"]);
+    succeed(&first, &["put", "key", "value", "--w", "all"]);
+    // No backup shares a data directory with the recovered cluster.
+    let stopped = first.terminate().0;
+    succeed(&second, &["backup", text(&target)]);
+    drop((second, third));
+    let first = stopped.start();
+    succeed(&first, &["recover", "--yes"]);
+    succeed(&first, &["backup", text(&target)]);
+    let restored = first.cli(&["restore", text(&target), "--ns", "default=copy"]).expect_code(0);
+    let advice = format!("`--backup {}`", list(&target)[0]["name"].as_str().unwrap());
+    assert!(restored.stderr.contains(&advice), "{}", restored.stderr);
+}
+
+#[test]
+#[ignore = "slow"]
 fn vanished_target_is_reported_and_not_recreated() {
     let dir = scratch();
     let (target, unmounted) = (dir.path().join("target"), dir.path().join("unmounted"));

@@ -281,6 +281,12 @@ impl Listing {
                 backup.losses.iter().any(|loss| loss.backup == it.entry.name)
                     || !backup.directories.is_other_cluster(&it.directories)
                     || !backup.directories.is_other_cluster(known)
+                    || (backup.transferred_us <= Some(it.begun_us)
+                        && backup.directories.were_absent_from(
+                            &it.directories,
+                            &it.missing_nodes,
+                            it.begun_us,
+                        ))
             };
             match last.filter(|it| follows(it)) {
                 Some(last) => *last = (backup, backup.directories_after(Some(&last.1))),

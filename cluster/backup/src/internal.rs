@@ -20,6 +20,7 @@ use tokio::task::LocalSet;
 use super::catalog::Catalog;
 use super::history::{StoredNamespace, namespaces_of};
 use super::interval::Interval;
+pub use super::loss::last_before_loss;
 use super::manifest::{BACKUPS, Backup, StoredFile, StoredShard};
 use super::merge::Found;
 use super::merger::Merger;

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Result;
-use super::catalog::Summary;
+use super::catalog::{Catalog, Summary};
 use super::coverage::MissingShards;
 use super::manifest::{BACKUPS, Backup, Loss, StoredShard, list, load_intact};
 use super::target::Target;
@@ -55,6 +55,25 @@ pub(super) async fn find(
         }
     }
     Ok(losses)
+}
+
+/// The name of the last backup before the latest loss that the cluster itself had recorded when it made `backup`, as
+/// after `annulus recover`. Only the `namespaces` of a restore count; without any, all do.
+pub async fn last_before_loss(
+    target: &Target,
+    backup: &Backup,
+    namespaces: &[(String, String)],
+) -> Result<Option<String>> {
+    let is_wanted = |name| namespaces.is_empty() || namespaces.iter().any(|it| it.0 == name);
+    let losses = backup.loss_epochs.iter().filter(|(name, _)| is_wanted(name.as_str()));
+    let Some((name, epoch)) = losses.max_by_key(|(_, epoch)| **epoch) else { return Ok(None) };
+    let listing = Catalog::default().read(target).await?;
+    let earlier = listing.of_cluster(&backup.cluster).take_while(|it| it.entry.name != backup.name);
+    let own = earlier.filter(|it| Some(it.begun_us) >= backup.transferred_us);
+    Ok(own
+        .filter(|it| it.loss_epochs.get(name) < Some(epoch))
+        .last()
+        .map(|it| it.entry.name.clone()))
 }
 
 fn members(backup: &Backup) -> BTreeSet<u32> {

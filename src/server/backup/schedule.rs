@@ -291,6 +291,8 @@ impl<'a> Scheduler<'a> {
                 self.node.update_backups(|health| health.backup_error = None);
             }
         }
+        // The error of a node that has yielded is withdrawn once it finds another node's backup.
+        let due = due.map(|it| if attempts.has_yielded.get() { it.min(INTERVAL) } else { it });
         let pause = self.retry_pause.replace(RETRY_PAUSE_MIN);
         due.unwrap_or_else(|error| {
             tracing::warn!(trouble = %error, "backup failed; retrying");

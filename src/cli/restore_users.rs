@@ -73,7 +73,10 @@ pub(super) async fn after_data(
 }
 
 fn retry_advice(backup: &Backup) -> String {
-    format!("run the command again with `--users-only --backup {}`", backup.name)
+    format!(
+        "run the command again with the same --at and --ns, and with `--users-only --backup {}`",
+        backup.name
+    )
 }
 
 /// The names that the selected namespaces have in the cluster.
@@ -120,7 +123,9 @@ async fn apply(
     let ca = result.ca.as_ref().filter(|_| !are_local(&addresses));
     let login_suffix = addresses.join(",") + &ca.map(|ca| format!("/?ca={ca}")).unwrap_or_default();
     report(&result, &login_suffix);
-    if let Some(warning) = warning.filter(|_| !result.added.is_empty()) {
+    if let Some(warning) =
+        warning.filter(|_| !result.added.is_empty() || result.unchanged.is_empty())
+    {
         print_error(&format!("warning: {warning}"));
     }
     let conflicts: Vec<&str> = result.conflicts.iter().map(|it| it.name.as_str()).collect();

@@ -569,7 +569,8 @@ fn users_that_change_just_before_a_stop_are_archived() {
     old.terminate();
 
     let new = Setup::new(dir.path().join("new")).start();
-    expect(0, "", &new, &format!("restore {target} --users --at latest"));
+    let (_, notes) = expect(0, "", &new, &format!("restore {target} --users --at latest"));
+    assert!(!notes.contains("has not recorded"), "{notes}");
     expect(3, &shop, &new, "get 7 --ns carts");
     assert_eq!(expect(0, &late, &new, "get 7 --ns carts").0, "apples");
 }

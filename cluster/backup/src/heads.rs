@@ -18,7 +18,7 @@ use super::manifest::{ARCHIVE, Author, Backup, Entry, list, list_after, load_sup
 use super::target::Target;
 use super::{BackupError, Result};
 
-const HEADS: &str = "heads";
+pub(super) const HEADS: &str = "heads";
 /// The name of the head of the archive's steps. The stops of each node have their own.
 pub(super) const ARCHIVE_HEAD: &str = "archive";
 /// Steps after the end of the archive whose files are looked for.

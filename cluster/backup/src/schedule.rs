@@ -18,6 +18,7 @@ use super::cluster::{ClusterInfo, micros};
 use super::completeness::Required;
 use super::continuation::{self, Continuation};
 use super::create::{BackupOptions, BackupSummary, create};
+use super::manifest::Author;
 use super::session::{Leases, Session};
 use super::target::Target;
 use super::uploader::proof_path;
@@ -199,13 +200,10 @@ impl Plan {
             let claim = marker::claim(&self.target, &cluster, &self.catalog);
             let marker = claim.await.inspect_err(|_| {
                 unbroken_from.take();
+                self.catalog.users.forget();
                 // The previous archiver no longer renews the journals.
                 cluster.archived.iter().for_each(|it| self.connector.session.lease(&it.series));
             })?;
-            let users = match self.options.users {
-                true => self.record_users(&cluster).await,
-                false => Ok(()),
-            };
             let step = archive::step(
                 &self.connector,
                 &self.target,
@@ -216,6 +214,13 @@ impl Plan {
             let stepped = self.connector.session.unless_stopped(step).await;
             // While the archive fails, a further backup would not be continued either.
             unbroken_from.replace(stepped.clone().ok());
+            // After the step, so that the users are known for every time that can be restored. Those of an isolated
+            // node may be outdated.
+            let mut users = Ok(());
+            if self.options.users && (stepped.is_ok() || cluster.has_majority) {
+                let recording = self.record_users(&cluster, marker.author());
+                users = self.connector.session.unless_stopped(recording).await;
+            }
             stepped.and(users).map(|()| Archiver::ThisProcess)
         })
     }
@@ -234,13 +239,10 @@ impl Plan {
         })
     }
 
-    async fn record_users(&self, cluster: &ClusterInfo) -> Result<()> {
+    async fn record_users(&self, cluster: &ClusterInfo, author: Author) -> Result<()> {
         let now_us = cluster.now_us();
         let users = users::export(&self.connector, &self.target).await?;
-        self.catalog
-            .users
-            .store(&self.target, &cluster.id, now_us, users, cluster.schema_epoch)
-            .await
+        self.catalog.users.store(&self.target, author, now_us, users, cluster.schema_epoch).await
     }
 
     /// Fails if the newest backup of another node is not in `listing`, which must be more recent than `cluster`. Names

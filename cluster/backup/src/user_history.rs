@@ -1,44 +1,68 @@
 //! The changes of users between backups, so that a point-in-time restore does not bring back removed secrets.
 //!
-//! The archiver fetches the users before each step. If they have changed, it stores all of them as
-//! `users/CLUSTER/TIME.json`, where `TIME` is that of the fetch in hexadecimal microseconds since 2024. Earlier releases
-//! ignore these objects. A node that stops adds its users to its stop, because no further step may follow.
+//! The archiver fetches the users after each step. If they have changed, it stores all of them as
+//! `users/CLUSTER/TIME.json`, where `TIME` is that of the fetch in hexadecimal microseconds since 2024. Each record names
+//! the previous one, and a head names the last, so a missing record is noticed. A node that stops adds its users to its
+//! stop, because no further step may follow.
 //!
 //! Invariant: a change counts from the fetch before it, so a restore may apply it one step early, but never late.
 
 use std::cell::RefCell;
 
 use annulus_node::commands::UserSet;
+use futures_util::future::OptionFuture;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::{micros, short_id};
+use super::heads::HEADS;
 use super::interval::ARCHIVE_STEP;
-use super::manifest::Backup;
+use super::manifest::{Author, Backup};
 use super::target::Target;
 use super::{BackupError, Result};
 
-/// The users from some time on.
+const ADVICE: &str =
+    "restore the data without --users, and the users of a full backup with --users-only";
+
+/// The users from some time on. Times are in microseconds since 2024. Earlier releases omit the optional fields.
 #[derive(Serialize, Deserialize)]
 struct Record {
-    /// In microseconds since 2024.
     since_us: u64,
     users: UserSet,
+    /// The users are at least as new as this schema.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     schema_epoch: Option<u64>,
+    /// The time in the name of the previous record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    previous_us: Option<u64>,
+    /// See [`Backup::transferred_us`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    transferred_us: Option<u64>,
+}
+
+/// Replaced after each fetch. Earlier releases neither write nor read it.
+#[derive(Serialize, Deserialize)]
+struct UsersHead {
+    /// The time in the name of the last record.
+    record_us: u64,
+    fetched_us: u64,
 }
 
 /// What this process has last fetched and stored.
 #[derive(Default)]
 pub(super) struct UserRecorder {
-    last: RefCell<Option<Record>>,
+    last: RefCell<Option<(UsersHead, UserSet)>>,
 }
 
 /// The users of a restore.
 pub(super) struct UsersAt {
-    /// `None` if nothing was recorded up to that time.
-    pub(super) then: Option<UserSet>,
-    /// The schema epoch of those users, or of the backup's.
+    /// Those of the backup, unless a record replaces them.
+    pub(super) then: UserSet,
+    /// They are at least as new as the schema of this epoch.
     pub(super) epoch: Option<u64>,
+    /// If they may include changes after the restored time: the users before those changes, and until when they held.
+    pub(super) before: Option<(UserSet, u64)>,
+    /// If the archive has not recorded the users up to the restored time: when it last did, or the time of the backup.
+    pub(super) recorded_until_us: Option<u64>,
     /// The newest record, if it is a later one.
     pub(super) newest: Option<UserSet>,
 }
@@ -48,21 +72,30 @@ impl UserRecorder {
     pub(super) async fn store(
         &self,
         target: &Target,
-        cluster: &str,
+        author: Author,
         now_us: u64,
         users: UserSet,
         schema_epoch: Option<u64>,
     ) -> Result<()> {
-        let (since_us, is_known) = match &*self.last.borrow() {
-            Some(last) => (last.since_us.min(now_us), last.users == users),
-            None => (now_us.saturating_sub(micros(ARCHIVE_STEP)), false),
+        let (head, known) = self.last.take().unzip();
+        let head = match head {
+            None => load_head(target, &author).await?,
+            head => head,
         };
-        let record = Record { since_us, users, schema_epoch };
-        if !is_known {
+        let previous_us = head.as_ref().map(|it| it.record_us);
+        let since_us = head.map_or(now_us.saturating_sub(micros(ARCHIVE_STEP)), |it| it.fetched_us);
+        let (since_us, transferred_us) = (since_us.min(now_us), author.transferred_us);
+        let record = Record { since_us, users, schema_epoch, previous_us, transferred_us };
+        let unchanged_us = previous_us.filter(|_| known.as_ref() == Some(&record.users));
+        if unchanged_us.is_none() {
             let bytes = serde_json::to_vec(&record).expect("text and numbers");
-            target.put(&format!("{}/{now_us:016x}.json", dir(cluster)), bytes).await?;
+            target.put(&path(&author.cluster, now_us), bytes).await?;
         }
-        self.last.replace(Some(Record { since_us: now_us, ..record }));
+        let head = UsersHead { record_us: unchanged_us.unwrap_or(now_us), fetched_us: now_us };
+        let bytes = serde_json::to_vec(&head).expect("text and numbers");
+        // A target may forbid replacing objects. The archive's own head then causes a warning.
+        let _ = target.put(&head_path(&author), bytes).await;
+        self.last.replace(Some((head, record.users)));
         Ok(())
     }
 
@@ -72,30 +105,65 @@ impl UserRecorder {
     }
 }
 
-/// The users at a time after the backup.
+/// The users at a time after the backup, which contains users.
 pub(super) async fn at(target: &Target, backup: &Backup, time_us: u64) -> Result<UsersAt> {
-    let records = list(target, &backup.cluster).await?;
+    let History { head, times_us } = History::load(target, backup).await?;
+    let load = async |fetched_us| load(target, &path(&backup.cluster, fetched_us)).await;
     // Only the first record that was fetched after that time can count from before it.
-    let first_later = records.partition_point(|(fetched_us, _)| *fetched_us <= time_us);
-    let mut found = UsersAt { then: None, epoch: backup.users_epoch, newest: None };
-    let mut candidates = &records[..records.len().min(first_later + 1)];
-    while let Some(((fetched_us, path), earlier)) = candidates.split_last() {
-        if backup.begun_us.is_some_and(|begun_us| *fetched_us < begun_us) {
-            found.then.clone_from(&backup.users);
-            break;
+    let (earlier, later) = times_us.split_at(times_us.partition_point(|it| *it <= time_us));
+    let next = OptionFuture::from(later.first().map(|it| load(*it))).await.transpose()?;
+    let last = earlier.last().filter(|it| backup.begun_us.is_none_or(|begun_us| **it >= begun_us));
+    let last = OptionFuture::from(last.map(|it| load(*it))).await.transpose();
+    let of_backup = || backup.users.clone().unwrap_or_default();
+    let mut found = UsersAt {
+        then: of_backup(),
+        epoch: backup.users_epoch,
+        before: None,
+        recorded_until_us: None,
+        newest: None,
+    };
+    let mut later = later;
+    match next {
+        Some(next) if next.since_us <= time_us => {
+            let before = last.ok().flatten().map_or_else(of_backup, |it| it.users);
+            found.before = Some((before, next.since_us));
+            (found.then, found.epoch, later) = (next.users, next.schema_epoch, &later[1..]);
         }
-        let record = load(target, path).await?;
-        if record.since_us <= time_us {
-            (found.then, found.epoch) = (Some(record.users), record.schema_epoch);
-            break;
+        next => {
+            let link =
+                next.as_ref().map_or(head.as_ref().map(|it| it.record_us), |it| it.previous_us);
+            check_exists(target, backup, &times_us, link)?;
+            if let Some(last) = last? {
+                (found.then, found.epoch) = (last.users, last.schema_epoch);
+            }
+            let until_us = match (earlier.last(), head.filter(|_| next.is_none())) {
+                (None, None) => 0,
+                (last_us, Some(head)) => head.fetched_us.max(last_us.copied().unwrap_or(0)),
+                (Some(_), None) => u64::MAX,
+            };
+            found.recorded_until_us =
+                Some(until_us.max(backup.wall().0)).filter(|it| *it < time_us);
         }
-        candidates = earlier;
     }
-    if let Some((_, path)) = records[candidates.len()..].last() {
+    if let Some(fetched_us) = later.last() {
         // It is needed only for a warning.
-        found.newest = load(target, path).await.ok().map(|record| record.users);
+        found.newest = load(*fetched_us).await.ok().map(|record| record.users);
     }
     Ok(found)
+}
+
+/// Reads the records that follow the backup. Returns their number, and an error for each damaged or missing one.
+pub(super) async fn verify(target: &Target, backup: &Backup) -> Result<(usize, Vec<BackupError>)> {
+    let History { head, times_us } = History::load(target, backup).await?;
+    let later = &times_us[times_us.partition_point(|it| *it < backup.begun_us())..];
+    let mut links = vec![Ok(head.map(|it| it.record_us))];
+    for fetched_us in later {
+        let record = load(target, &path(&backup.cluster, *fetched_us)).await;
+        // Of the records before the backup's end, retention keeps only the last.
+        links.push(record.map(|it| it.previous_us.filter(|_| *fetched_us >= backup.wall().0)));
+    }
+    let checks = links.into_iter().map(|link| check_exists(target, backup, &times_us, link?));
+    Ok((later.len(), checks.filter_map(Result::err).collect()))
 }
 
 /// The paths of the records within `times_us`, except the last one, which shows that users are recorded.
@@ -105,24 +173,72 @@ pub(super) async fn expired(
     times_us: std::ops::Range<u64>,
 ) -> Result<Vec<String>> {
     let mut records = list(target, cluster).await?;
-    records.retain(|(fetched_us, _)| times_us.contains(fetched_us));
+    records.retain(|fetched_us| times_us.contains(fetched_us));
     records.pop();
-    Ok(records.into_iter().map(|(_, path)| path).collect())
+    Ok(records.into_iter().map(|fetched_us| path(cluster, fetched_us)).collect())
+}
+
+/// The head of a backup's cluster, and the times of its records and of those of former clusters with its ID.
+struct History {
+    head: Option<UsersHead>,
+    times_us: Vec<u64>,
+}
+
+impl History {
+    async fn load(target: &Target, backup: &Backup) -> Result<History> {
+        // The head is read first, so that it is never ahead of a complete list.
+        let head = load_head(target, &backup.author()).await?;
+        let mut times_us = list(target, &backup.cluster).await?;
+        while let Some(&newest_us) = times_us.last()
+            && let Ok(Record { transferred_us, .. }) =
+                load(target, &path(&backup.cluster, newest_us)).await
+            && !backup.owns(&Author { transferred_us, ..backup.author() })
+        {
+            times_us.retain(|it| *it < newest_us && Some(*it) < transferred_us);
+        }
+        Ok(History { head, times_us })
+    }
+}
+
+/// Fails if the record of this time follows the backup, and is not `listed`.
+fn check_exists(
+    target: &Target,
+    backup: &Backup,
+    listed: &[u64],
+    fetched_us: Option<u64>,
+) -> Result<()> {
+    let is_missing = |it: &u64| *it >= backup.begun_us() && listed.binary_search(it).is_err();
+    let Some(missing) = fetched_us.filter(is_missing) else { return Ok(()) };
+    let path = path(&backup.cluster, missing);
+    Err(BackupError::Negative(format!("{target}/{path}: it is missing; {ADVICE}")))
 }
 
 fn dir(cluster: &str) -> String {
     format!("users/{}", short_id(cluster))
 }
 
-/// The times and paths of the records, oldest first.
-async fn list(target: &Target, cluster: &str) -> Result<Vec<(u64, String)>> {
+fn path(cluster: &str, fetched_us: u64) -> String {
+    format!("{}/{fetched_us:016x}.json", dir(cluster))
+}
+
+fn head_path(author: &Author) -> String {
+    let (id, transferred_us) = (short_id(&author.cluster), author.transferred_us.unwrap_or(0));
+    format!("{HEADS}/users-{id}-{transferred_us:x}")
+}
+
+/// A damaged head proves nothing, and the next fetch replaces it.
+async fn load_head(target: &Target, author: &Author) -> Result<Option<UsersHead>> {
+    target.get_hint(&head_path(author)).await
+}
+
+/// The times of the records, oldest first.
+async fn list(target: &Target, cluster: &str) -> Result<Vec<u64>> {
     let dir = dir(cluster);
     let time_of = |path: &str| {
         let name = path.strip_prefix(&dir)?.strip_prefix('/')?.strip_suffix(".json")?;
         u64::from_str_radix(name, 16).ok().filter(|_| name.len() == 16)
     };
-    let found = target.list(&dir).await?.into_iter();
-    Ok(found.filter_map(|it| Some((time_of(&it.path)?, it.path))).collect())
+    Ok(target.list(&dir).await?.iter().filter_map(|it| time_of(&it.path)).collect())
 }
 
 async fn load(target: &Target, path: &str) -> Result<Record> {
@@ -130,11 +246,7 @@ async fn load(target: &Target, path: &str) -> Result<Record> {
         let record = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
         record.ok_or_else(|| BackupError::Negative(format!("{target}/{path}: it is damaged")))
     });
-    record.map_err(|error| {
-        error.with_advice(
-            "restore the data without --users, and the users of a full backup with --users-only",
-        )
-    })
+    record.map_err(|error| error.with_advice(ADVICE))
 }
 
 #[cfg(test)]
@@ -148,28 +260,91 @@ mod tests {
         UserSet { users_base64: name.to_owned(), ..UserSet::default() }
     }
 
-    #[test]
-    fn change_of_users_counts_from_the_step_before_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let (target, recorder) = (open_target(dir.path(), true), UserRecorder::default());
+    /// A backup that was begun at second 25.
+    fn backup() -> Backup {
         let mut backup = Backup::new(String::new());
         (backup.cluster, backup.begun_us) = ("a".to_owned(), Some(25 * SECOND));
         backup.users = Some(users("of the backup"));
-        run(async {
-            assert!(at(&target, &backup, 30 * SECOND).await.unwrap().then.is_none());
-            for (second, name) in [(10, "a"), (20, "b"), (30, "b"), (40, "c"), (50, "c"), (60, "d")]
-            {
-                recorder.store(&target, "a", second * SECOND, users(name), None).await.unwrap();
+        backup
+    }
+
+    /// Another process takes over before the last fetch.
+    async fn record_changes(target: &Target) {
+        let recorder = UserRecorder::default();
+        for (second, name) in [(10, "a"), (20, "b"), (30, "b"), (40, "c"), (50, "c"), (70, "d")] {
+            if name == "d" {
+                recorder.forget();
             }
+            let stored =
+                recorder.store(target, backup().author(), second * SECOND, users(name), None);
+            stored.await.unwrap();
+        }
+    }
+
+    #[test]
+    fn change_of_users_counts_from_the_step_before_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let (target, backup) = (open_target(dir.path(), true), backup());
+        run(async {
+            assert_eq!(at(&target, &backup, 30 * SECOND).await.unwrap().recorded_until_us, Some(0));
+            record_changes(&target).await;
             assert_eq!(list(&target, "a").await.unwrap().len(), 4);
-            for (second, then) in
-                [(29, "of the backup"), (31, "c"), (49, "c"), (51, "d"), (99, "d")]
-            {
+            for (second, then, before) in [
+                (29, "of the backup", None),
+                (31, "c", Some(("of the backup", 30))),
+                (49, "c", None),
+                (51, "d", Some(("c", 50))),
+                (70, "d", None),
+                (99, "d", None),
+            ] {
                 let found = at(&target, &backup, second * SECOND).await.unwrap();
-                assert_eq!(found.then, Some(users(then)), "{second}");
+                assert_eq!(found.then, users(then), "{second}");
+                assert_eq!(found.before, before.map(|it| (users(it.0), it.1 * SECOND)), "{second}");
                 assert_eq!(found.newest, (then != "d").then(|| users("d")), "{second}");
+                assert_eq!(found.recorded_until_us, (second > 70).then_some(70 * SECOND));
             }
             assert_eq!(expired(&target, "a", 0..25 * SECOND).await.unwrap().len(), 1);
         });
+    }
+
+    #[test]
+    fn records_of_the_next_cluster_with_the_same_id_are_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        let (target, backup) = (open_target(dir.path(), true), backup());
+        run(async {
+            record_changes(&target).await;
+            let recorder = UserRecorder::default();
+            for (second, name) in [(81, "e"), (91, "f")] {
+                let author = Author { transferred_us: Some(80 * SECOND), ..backup.author() };
+                recorder.store(&target, author, second * SECOND, users(name), None).await.unwrap();
+            }
+            target.delete(&path("a", 81 * SECOND)).await.unwrap();
+            let found = at(&target, &backup, 75 * SECOND).await.unwrap();
+            assert_eq!((found.then, found.newest), (users("d"), None));
+            assert_eq!(found.recorded_until_us, Some(70 * SECOND));
+            assert_eq!(verify(&target, &backup).await, Ok((2, Vec::new())));
+        });
+    }
+
+    #[test]
+    fn missing_or_damaged_record_is_noticed_if_it_follows_the_backup() {
+        for (second, restored, is_needed) in [(20, 29, false), (40, 45, true), (70, 70, true)] {
+            for is_deleted in [true, false] {
+                let dir = tempfile::tempdir().unwrap();
+                let (target, backup) = (open_target(dir.path(), true), backup());
+                run(async {
+                    record_changes(&target).await;
+                    match is_deleted {
+                        true => target.delete(&path("a", second * SECOND)).await.unwrap(),
+                        false => target.put(&path("a", second * SECOND), vec![0]).await.unwrap(),
+                    }
+                    assert_eq!(at(&target, &backup, restored * SECOND).await.is_err(), is_needed);
+                    assert_eq!(
+                        verify(&target, &backup).await.unwrap().1.len(),
+                        usize::from(is_needed)
+                    );
+                });
+            }
+        }
     }
 }

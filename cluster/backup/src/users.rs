@@ -7,20 +7,21 @@
 //! first user disconnects a client without a login. It never modifies an existing user, and gives no permission on a
 //! namespace that is not part of the restore.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use annulus_net::client::{Client, Error};
 use annulus_net::wire::Status;
-use annulus_node::commands::{AdminCommand, UserSet, UsersImported};
+use annulus_node::commands::{AdminCommand, InvalidUserSet, UserSet, UsersImported};
 use annulus_node::metadata::users::{Rights, User, cluster_right, right};
 use futures_util::future::LocalBoxFuture;
 use serde::de::DeserializeOwned;
 
 use super::catalog::Catalog;
-use super::manifest::{self, Backup};
+use super::manifest::{self, Backup, format_time};
 use super::target::Target;
-use super::{BackupError, Connector, Result, backup_error, marker, stops, user_history};
+use super::user_history::{self, UsersAt};
+use super::{BackupError, Connector, Result, backup_error, marker, stops};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -41,7 +42,7 @@ pub struct UserRestore {
     users: Vec<User>,
     /// The name in the cluster for each selected namespace of the backup; empty selects all under their own names.
     renames: Vec<(String, String)>,
-    /// Says which removed secrets may become valid again.
+    /// Says which removed secrets may become valid again, and which users may be those of another time.
     pub warning: Option<String>,
 }
 
@@ -95,39 +96,27 @@ impl UserRestore {
             let mut set = backup.users.clone().expect("it was chosen for its users");
             let damaged =
                 |error| BackupError::Negative(format!("the backup {name} is damaged: {error}"));
-            let mut warning = None;
-            if let Some(time_us) = time_us {
-                let mut found = user_history::at(target, backup, time_us).await?;
-                let (stops, _) = stops::load_all(target, backup, &[]).await?;
-                found.then = of_stops(stops, backup, time_us, found.epoch).or(found.then);
-                if found.then.is_none() && time_us > backup.wall().0 {
-                    warning = Some(format!(
-                        "the archive has not recorded the users, so they are those of the backup {name}. Users and secrets \
-                     that were removed since then are valid again; check `annulus user list`"
-                    ));
-                }
-                set = found.then.unwrap_or(set);
-                if let Some(newest) = found.newest {
-                    let names =
-                        revoked(&set.users().map_err(damaged)?, &newest.users().map_err(damaged)?);
-                    warning = warning.or((!names.is_empty()).then(|| {
-                    format!(
-                        "these users were dropped or lost a secret after the restored time, and that secret is valid \
-                         again: {}. Remove it with `annulus user drop` or `annulus user rotate`",
-                        names.join(", ")
-                    )
-                }));
-                }
-            }
+            let mut warnings = Vec::new();
             if earlier.is_some() {
-                warning.get_or_insert_with(|| {
-                format!(
+                warnings.push(format!(
                     "the restored backup has no users, so they are those of the earlier backup {name}. Later \
                      changes are missing unless they were archived with `backup-users`, so removed secrets and \
                      permissions may be valid again; check `annulus user list`"
-                )
-            });
+                ));
             }
+            if let Some(time_us) = time_us {
+                let mut found = user_history::at(target, backup, time_us).await?;
+                apply_stops(
+                    &mut found,
+                    stops::load_all(target, backup, &[]).await?.0,
+                    backup,
+                    time_us,
+                );
+                found.recorded_until_us.take_if(|it| earlier.is_some() && *it == backup.wall().0);
+                warnings.extend(describe_doubts(&found, backup).map_err(damaged)?);
+                set = found.then;
+            }
+            let warning = warnings.into_iter().reduce(|all, next| format!("{all}. Also, {next}"));
             let users = set.users().map_err(damaged)?;
             let client = connector.connect(None).await?;
             send::<UsersImported>(&client, &AdminCommand::UserImport(UserSet::default())).await?;
@@ -188,20 +177,64 @@ impl UserRestore {
     }
 }
 
-/// The newest users of the nodes that stopped in the step that contains this time, unless they precede `epoch_min`.
-pub(super) fn of_stops(
-    mut stops: Vec<Backup>,
-    backup: &Backup,
-    time_us: u64,
-    epoch_min: Option<u64>,
-) -> Option<UserSet> {
-    let base = backup.interval.as_ref()?;
-    stops.retain(|stop| {
-        let own = stop.interval.as_ref().filter(|it| base.anchor(&it.position.series).is_some());
-        let times = own.and_then(|it| it.times).filter(|_| stop.users_epoch >= epoch_min);
-        times.is_some_and(|it| (it.began_us..=it.ended_us).contains(&time_us))
+/// Takes the newest users of the nodes that stopped in the step that contains this time, unless they are older.
+pub(super) fn apply_stops(found: &mut UsersAt, stops: Vec<Backup>, backup: &Backup, time_us: u64) {
+    let covering = stops.into_iter().filter_map(|stop| {
+        let own = stop.interval?;
+        backup.interval.as_ref()?.anchor(&own.position.series)?;
+        let times = own.times.filter(|it| (it.began_us..=it.ended_us).contains(&time_us))?;
+        Some((stop.users_epoch, stop.users?, times.began_us))
     });
-    stops.into_iter().max_by_key(|it| it.users_epoch)?.users
+    let newest =
+        covering.max_by_key(|(epoch, ..)| *epoch).filter(|(epoch, ..)| *epoch >= found.epoch);
+    let Some((epoch, users, began_us)) = newest else { return };
+    let until_us = found.recorded_until_us.take().unwrap_or(began_us);
+    if epoch > found.epoch {
+        let before = std::mem::replace(&mut found.then, users);
+        found.before.get_or_insert((before, until_us));
+    }
+}
+
+/// The ways in which the users may differ from those at the restored time, or revive a secret.
+fn describe_doubts(
+    found: &UsersAt,
+    backup: &Backup,
+) -> std::result::Result<Vec<String>, InvalidUserSet> {
+    let (then, mut doubts) = (found.then.users()?, Vec::new());
+    if let Some(until_us) = found.recorded_until_us {
+        let last = match until_us == backup.wall().0 {
+            true => format!("the backup {}", backup.name),
+            false => format_time(until_us),
+        };
+        doubts.push(format!(
+            "the archive has not recorded the users up to the restored time, so they are those of {last}. Users and \
+             secrets that were removed since then are valid again; check `annulus user list`"
+        ));
+    }
+    if let Some((before, until_us)) = &found.before {
+        let before = before.users()?;
+        let changed = then.iter().filter(|it| !before.contains(it));
+        let changed = changed.chain(before.iter().filter(|it| !then.contains(it)));
+        let names = BTreeSet::from_iter(changed.map(|it| it.name.as_str()));
+        if !names.is_empty() {
+            doubts.push(format!(
+                "these users were changed around the restored time, and the restore includes that change even if it \
+                 came later: {}. The users without it are those of a time before {}",
+                Vec::from_iter(names).join(", "),
+                format_time(*until_us)
+            ));
+        }
+    }
+    let names =
+        found.newest.as_ref().map(UserSet::users).transpose()?.map(|it| revoked(&then, &it));
+    if let Some(names) = names.filter(|it| !it.is_empty()) {
+        doubts.push(format!(
+            "these users were dropped or lost a secret after the restored time, and that secret is valid again: {}. \
+             Remove it with `annulus user drop` or `annulus user rotate`",
+            names.join(", ")
+        ));
+    }
+    Ok(doubts)
 }
 
 /// For a backup without users, such as a manual one between scheduled ones: the last one before it that has them.

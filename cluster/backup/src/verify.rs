@@ -16,7 +16,7 @@ use super::selection::Point;
 use super::survey::{Survey, survey};
 use super::table_check::{owner_of, read_back, table_identity};
 use super::target::Target;
-use super::{BackupError, Result};
+use super::{BackupError, Result, user_history};
 
 /// Files that are checked at once.
 const FILES_MAX: usize = 16;
@@ -101,7 +101,12 @@ pub fn verify<'a>(
         for (node, shard) in without_journal {
             backup.add_shard(&mut flaws.unreadable, node, shard);
         }
-        let (files, damaged_namespaces) = (files.len(), backup.damaged_names(&flaws));
+        let (records, errors) = match target.is_encrypted() {
+            true => user_history::verify(target, backup).await.unwrap_or_else(|it| (0, vec![it])),
+            false => (0, Vec::new()),
+        };
+        wrong.extend(errors.iter().map(BackupError::to_string));
+        let (files, damaged_namespaces) = (files.len() + records, backup.damaged_names(&flaws));
         Ok(Verified { files, wrong, damaged_namespaces, chain })
     })
 }

@@ -13,6 +13,7 @@ use crate::plan::{RestoreOptions, plan};
 use crate::recorder::{OpenArchive, ShardReport, SuspendedJournal};
 use crate::selection::Point;
 use crate::testing::{open_target, run};
+use crate::user_history::UsersAt;
 use crate::verify::verify;
 
 const SERIES: &str = "archive-1";
@@ -796,11 +797,21 @@ fn users_of_a_stop_count_only_in_its_step_and_series_and_unless_they_are_older()
         (stop.users_epoch, stop.users) = (Some(epoch), Some(users));
         stop
     };
-    for (second, epoch_min, chosen) in
-        [(12, 8, Some("8")), (12, 9, None), (9, 0, None), (16, 0, None)]
-    {
+    for (second, epoch, chosen, is_known) in [
+        (12, 7, "8", true),
+        (12, 8, "", true),
+        (12, 9, "", false),
+        (9, 0, "", false),
+        (16, 0, "", false),
+    ] {
         let stops = vec![stop(SERIES, 8), stop(SERIES, 7), stop("archive-2", 9)];
-        let users = crate::users::of_stops(stops, &backup, time(second), Some(epoch_min));
-        assert_eq!(users.map(|it| it.users_base64).as_deref(), chosen, "{second} {epoch_min}");
+        let (then, epoch) = (UserSet::default(), Some(epoch));
+        let mut found =
+            UsersAt { then, epoch, before: None, recorded_until_us: Some(0), newest: None };
+        crate::users::apply_stops(&mut found, stops, &backup, time(second));
+        assert_eq!(
+            (&*found.then.users_base64, found.recorded_until_us.is_none()),
+            (chosen, is_known)
+        );
     }
 }

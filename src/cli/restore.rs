@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use annulus_backup::chain::has_newer_writes;
 use annulus_backup::heads::plan_for;
-use annulus_backup::internal::last_before_loss;
+use annulus_backup::internal::{is_of_former_owner, last_before_loss};
 use annulus_backup::manifest::{format_time, unix_ms};
 use annulus_backup::nodes::name_nodes;
 use annulus_backup::plan::{Plan, RestoreOptions};
@@ -65,6 +65,13 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
                 "warning: the cluster lost data after the backup {name}; this restore uses a later backup. For the \
                  state before that loss, use `--backup {name}`"
             ));
+        }
+        let is_newest = options.backup.is_none() && !matches!(options.point, Point::Time(_));
+        if is_newest && is_of_former_owner(&target, &plan.backup).await {
+            print_error(
+                "warning: the target was transferred to a cluster that has made no backup yet; this restore contains \
+                 none of its writes",
+            );
         }
         let users = match arguments.users {
             true => {

@@ -214,6 +214,8 @@ fn rebuilt_cluster_with_same_id_is_refused_and_deletes_nothing() {
     assert_eq!(new.status()["cluster"], real["cluster"]);
     assert!(back_up(&new, &target, &[]).expect_code(2).stderr.contains("backup transfer"));
     let _ = new.cli(&["backup", "transfer", text(&target)]).expect_code(0);
+    let restored = new.cli(&["restore", text(&target), "--ns", "default=old"]).expect_code(0);
+    assert!(restored.stderr.contains("has made no backup yet"), "{}", restored.stderr);
     // The target is protected although its owner has made no backup yet.
     let stopped = new.terminate().0;
     let empty = start("empty");

@@ -49,6 +49,11 @@ pub fn reporting_catalog(report: impl Fn(bool) + Send + 'static) -> Catalog {
     catalog
 }
 
+/// Whether the target was transferred to another cluster after this backup.
+pub async fn is_of_former_owner(target: &Target, backup: &Backup) -> bool {
+    super::marker::is_of_former_owner(target, backup).await
+}
+
 /// Adds the users of the node's schema to its stop.
 pub fn add_users(stopped: &mut stops::StoppedNode, schema: &Schema) {
     stopped.users = Some((schema.epoch(), annulus_node::commands::export_users(schema)));

@@ -142,6 +142,12 @@ pub(super) async fn owned_since(target: &Target, backup: &Backup) -> Result<u64>
     }
 }
 
+/// Whether the target was transferred to another cluster after this backup.
+pub(super) async fn is_of_former_owner(target: &Target, backup: &Backup) -> bool {
+    let marker = read(target).await.ok().flatten();
+    marker.is_some_and(|it| it.cluster != backup.cluster || it.since_us > backup.begun_us())
+}
+
 async fn check_id(target: &Target, cluster: &str, catalog: &Catalog) -> Result<Option<Marker>> {
     refuse_data_directory(target)?;
     let marker = match read(target).await? {

@@ -8,6 +8,7 @@
 //! Invariant: a change counts from the fetch before it, so a restore may apply it one step early, but never late.
 
 use std::cell::RefCell;
+use std::cmp::Ordering;
 
 use annulus_node::commands::UserSet;
 use futures_util::future::OptionFuture;
@@ -53,18 +54,55 @@ pub(super) struct UserRecorder {
     last: RefCell<Option<(UsersHead, UserSet)>>,
 }
 
-/// The users of a restore.
-pub(super) struct UsersAt {
-    /// Those of the backup, unless a record replaces them.
-    pub(super) then: UserSet,
+/// The users as a record, a backup or a stop has them.
+#[derive(Clone)]
+pub(super) struct Sample {
+    /// A time at which they were valid.
+    pub(super) at_us: u64,
+    pub(super) users: UserSet,
     /// They are at least as new as the schema of this epoch.
     pub(super) epoch: Option<u64>,
-    /// If they may include changes after the restored time: the users before those changes, and until when they held.
-    pub(super) before: Option<(UserSet, u64)>,
-    /// If the archive has not recorded the users up to the restored time: when it last did, or the time of the backup.
-    pub(super) recorded_until_us: Option<u64>,
-    /// The newest record, if it is a later one.
+}
+
+/// The samples around the time of a restore.
+pub(super) struct UsersAt {
+    pub(super) before: Sample,
+    /// `None` if the archive has not recorded the users up to that time.
+    pub(super) after: Option<Sample>,
+    /// The newest users, if they were recorded after that time.
     pub(super) newest: Option<UserSet>,
+}
+
+impl UsersAt {
+    /// Uses the stops that are closer to the restored time, unless their nodes lacked an earlier change.
+    pub(super) fn add_stops(&mut self, stops: Vec<Backup>, backup: &Backup, time_us: u64) {
+        let samples = stops.into_iter().filter_map(|stop| {
+            let own = stop.interval?;
+            backup.interval.as_ref()?.anchor(&own.position.series)?;
+            let (times, users, epoch) = (own.times?, stop.users?, stop.users_epoch);
+            Some((times, Sample { at_us: times.complete_us, users, epoch }))
+        });
+        let mut samples = Vec::from_iter(samples);
+        samples.sort_by_key(|(times, _)| times.ended_us);
+        let later = samples.iter().filter(|(times, _)| times.ended_us >= time_us);
+        let later = later.map(|it| &it.1).filter(|it| it.epoch > self.before.epoch);
+        self.newest =
+            self.newest.take().or(later.max_by_key(|it| it.epoch).map(|it| it.users.clone()));
+        for (times, mut sample) in samples {
+            match sample.epoch.cmp(&self.before.epoch) {
+                Ordering::Less => continue,
+                Ordering::Equal => sample.users.clone_from(&self.before.users),
+                Ordering::Greater => {}
+            }
+            if times.ended_us < time_us && sample.at_us > self.before.at_us {
+                self.before = sample;
+            } else if (times.began_us..=times.ended_us).contains(&time_us)
+                && self.after.as_ref().is_none_or(|it| sample.at_us < it.at_us)
+            {
+                self.after = Some(sample);
+            }
+        }
+    }
 }
 
 impl UserRecorder {
@@ -113,43 +151,34 @@ pub(super) async fn at(target: &Target, backup: &Backup, time_us: u64) -> Result
     let (earlier, later) = times_us.split_at(times_us.partition_point(|it| *it <= time_us));
     let next = OptionFuture::from(later.first().map(|it| load(*it))).await.transpose()?;
     let last = earlier.last().filter(|it| backup.begun_us.is_none_or(|begun_us| **it >= begun_us));
-    let last = OptionFuture::from(last.map(|it| load(*it))).await.transpose();
-    let of_backup = || backup.users.clone().unwrap_or_default();
-    let mut found = UsersAt {
-        then: of_backup(),
-        epoch: backup.users_epoch,
-        before: None,
-        recorded_until_us: None,
-        newest: None,
+    let sample =
+        |at_us, record: Record| Sample { at_us, users: record.users, epoch: record.schema_epoch };
+    let users = backup.users.clone().unwrap_or_default();
+    let of_backup = Sample { at_us: backup.wall().0, users, epoch: backup.users_epoch };
+    let before = match last {
+        Some(at_us) => load(*at_us).await.map(|it| sample(*at_us, it)),
+        None => Ok(of_backup.clone()),
     };
-    let mut later = later;
-    match next {
-        Some(next) if next.since_us <= time_us => {
-            let before = last.ok().flatten().map_or_else(of_backup, |it| it.users);
-            found.before = Some((before, next.since_us));
-            (found.then, found.epoch, later) = (next.users, next.schema_epoch, &later[1..]);
+    // It is needed only for a warning.
+    let newest = OptionFuture::from(later.last().map(|it| load(*it))).await;
+    let newest = newest.and_then(|it| Some(it.ok()?.users));
+    let (link, until_us) = match (next, head) {
+        (Some(next), _) if next.since_us <= time_us => {
+            let before = Sample { at_us: next.since_us, ..before.unwrap_or(of_backup) };
+            return Ok(UsersAt { before, after: Some(sample(later[0], next)), newest });
         }
-        next => {
-            let link =
-                next.as_ref().map_or(head.as_ref().map(|it| it.record_us), |it| it.previous_us);
-            check_exists(target, backup, &times_us, link)?;
-            if let Some(last) = last? {
-                (found.then, found.epoch) = (last.users, last.schema_epoch);
-            }
-            let until_us = match (earlier.last(), head.filter(|_| next.is_none())) {
-                (None, None) => 0,
-                (last_us, Some(head)) => head.fetched_us.max(last_us.copied().unwrap_or(0)),
-                (Some(_), None) => u64::MAX,
-            };
-            found.recorded_until_us =
-                Some(until_us.max(backup.wall().0)).filter(|it| *it < time_us);
-        }
-    }
-    if let Some(fetched_us) = later.last() {
-        // It is needed only for a warning.
-        found.newest = load(*fetched_us).await.ok().map(|record| record.users);
-    }
-    Ok(found)
+        (Some(next), _) => (next.previous_us, earlier.last().map(|_| next.since_us)),
+        (None, Some(head)) => (Some(head.record_us), Some(head.fetched_us)),
+        // An earlier release does not record when it last fetched the users.
+        (None, None) => (None, earlier.last().map(|_| time_us)),
+    };
+    check_exists(target, backup, &times_us, link)?;
+    let before = before?;
+    let last = Sample { at_us: until_us.unwrap_or(0).max(before.at_us), ..before.clone() };
+    Ok(match last.at_us >= time_us {
+        true => UsersAt { before, after: Some(last), newest },
+        false => UsersAt { before: last, after: None, newest },
+    })
 }
 
 /// Reads the records that follow the backup. Returns their number, and an error for each damaged or missing one.
@@ -286,22 +315,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (target, backup) = (open_target(dir.path(), true), backup());
         run(async {
-            assert_eq!(at(&target, &backup, 30 * SECOND).await.unwrap().recorded_until_us, Some(0));
+            assert!(at(&target, &backup, 30 * SECOND).await.unwrap().after.is_none());
             record_changes(&target).await;
             assert_eq!(list(&target, "a").await.unwrap().len(), 4);
-            for (second, then, before) in [
-                (29, "of the backup", None),
-                (31, "c", Some(("of the backup", 30))),
-                (49, "c", None),
-                (51, "d", Some(("c", 50))),
-                (70, "d", None),
+            for (second, before, after) in [
+                (29, "of the backup", Some("of the backup")),
+                (31, "of the backup", Some("c")),
+                (49, "c", Some("c")),
+                (51, "c", Some("d")),
+                (70, "d", Some("d")),
                 (99, "d", None),
             ] {
                 let found = at(&target, &backup, second * SECOND).await.unwrap();
-                assert_eq!(found.then, users(then), "{second}");
-                assert_eq!(found.before, before.map(|it| (users(it.0), it.1 * SECOND)), "{second}");
-                assert_eq!(found.newest, (then != "d").then(|| users("d")), "{second}");
-                assert_eq!(found.recorded_until_us, (second > 70).then_some(70 * SECOND));
+                assert_eq!(found.before.users, users(before), "{second}");
+                assert_eq!(found.after.map(|it| it.users), after.map(users), "{second}");
+                assert_eq!(found.newest, (second < 70).then(|| users("d")), "{second}");
             }
             assert_eq!(expired(&target, "a", 0..25 * SECOND).await.unwrap().len(), 1);
         });
@@ -320,8 +348,8 @@ mod tests {
             }
             target.delete(&path("a", 81 * SECOND)).await.unwrap();
             let found = at(&target, &backup, 75 * SECOND).await.unwrap();
-            assert_eq!((found.then, found.newest), (users("d"), None));
-            assert_eq!(found.recorded_until_us, Some(70 * SECOND));
+            assert_eq!((found.before.users, found.newest), (users("d"), None));
+            assert_eq!((found.before.at_us, found.after.is_some()), (70 * SECOND, false));
             assert_eq!(verify(&target, &backup).await, Ok((2, Vec::new())));
         });
     }

@@ -18,7 +18,7 @@ use futures_util::future::LocalBoxFuture;
 use serde::de::DeserializeOwned;
 
 use super::catalog::Catalog;
-use super::manifest::{self, Backup, format_time};
+use super::manifest::{self, Backup, format_time, unix_ms};
 use super::target::Target;
 use super::user_history::{self, UsersAt};
 use super::{BackupError, Connector, Result, backup_error, marker, stops};
@@ -106,15 +106,9 @@ impl UserRestore {
             }
             if let Some(time_us) = time_us {
                 let mut found = user_history::at(target, backup, time_us).await?;
-                apply_stops(
-                    &mut found,
-                    stops::load_all(target, backup, &[]).await?.0,
-                    backup,
-                    time_us,
-                );
-                found.recorded_until_us.take_if(|it| earlier.is_some() && *it == backup.wall().0);
-                warnings.extend(describe_doubts(&found, backup).map_err(damaged)?);
-                set = found.then;
+                found.add_stops(stops::load_all(target, backup, &[]).await?.0, backup, time_us);
+                warnings.extend(describe_doubts(&found, backup, time_us).map_err(damaged)?);
+                set = found.after.unwrap_or(found.before).users;
             }
             let warning = warnings.into_iter().reduce(|all, next| format!("{all}. Also, {next}"));
             let users = set.users().map_err(damaged)?;
@@ -177,53 +171,37 @@ impl UserRestore {
     }
 }
 
-/// Takes the newest users of the nodes that stopped in the step that contains this time, unless they are older.
-pub(super) fn apply_stops(found: &mut UsersAt, stops: Vec<Backup>, backup: &Backup, time_us: u64) {
-    let covering = stops.into_iter().filter_map(|stop| {
-        let own = stop.interval?;
-        backup.interval.as_ref()?.anchor(&own.position.series)?;
-        let times = own.times.filter(|it| (it.began_us..=it.ended_us).contains(&time_us))?;
-        Some((stop.users_epoch, stop.users?, times.began_us))
-    });
-    let newest =
-        covering.max_by_key(|(epoch, ..)| *epoch).filter(|(epoch, ..)| *epoch >= found.epoch);
-    let Some((epoch, users, began_us)) = newest else { return };
-    let until_us = found.recorded_until_us.take().unwrap_or(began_us);
-    if epoch > found.epoch {
-        let before = std::mem::replace(&mut found.then, users);
-        found.before.get_or_insert((before, until_us));
-    }
-}
-
 /// The ways in which the users may differ from those at the restored time, or revive a secret.
 fn describe_doubts(
     found: &UsersAt,
     backup: &Backup,
+    time_us: u64,
 ) -> std::result::Result<Vec<String>, InvalidUserSet> {
-    let (then, mut doubts) = (found.then.users()?, Vec::new());
-    if let Some(until_us) = found.recorded_until_us {
-        let last = match until_us == backup.wall().0 {
+    let UsersAt { before, after, .. } = found;
+    let (then, mut doubts) = (after.as_ref().unwrap_or(before).users.users()?, Vec::new());
+    if let Some(after) = after {
+        let earlier = before.users.users()?;
+        let changed = then.iter().filter(|it| !earlier.contains(it));
+        let changed = changed.chain(earlier.iter().filter(|it| !then.contains(it)));
+        let names = BTreeSet::from_iter(changed.map(|it| it.name.as_str()));
+        if !names.is_empty() && unix_ms(after.at_us) > unix_ms(time_us) {
+            doubts.push(format!(
+                "the users are those of {}, when the archive next recorded them. These users had changed since {}, so \
+                 they may differ from the restored time: {}",
+                format_time(after.at_us),
+                format_time(before.at_us),
+                Vec::from_iter(names).join(", ")
+            ));
+        }
+    } else {
+        let last = match before.at_us == backup.wall().0 {
             true => format!("the backup {}", backup.name),
-            false => format_time(until_us),
+            false => format_time(before.at_us),
         };
         doubts.push(format!(
             "the archive has not recorded the users up to the restored time, so they are those of {last}. Users and \
              secrets that were removed since then are valid again; check `annulus user list`"
         ));
-    }
-    if let Some((before, until_us)) = &found.before {
-        let before = before.users()?;
-        let changed = then.iter().filter(|it| !before.contains(it));
-        let changed = changed.chain(before.iter().filter(|it| !then.contains(it)));
-        let names = BTreeSet::from_iter(changed.map(|it| it.name.as_str()));
-        if !names.is_empty() {
-            doubts.push(format!(
-                "these users were changed around the restored time, and the restore includes that change even if it \
-                 came later: {}. The users without it are those of a time before {}",
-                Vec::from_iter(names).join(", "),
-                format_time(*until_us)
-            ));
-        }
     }
     let names =
         found.newest.as_ref().map(UserSet::users).transpose()?.map(|it| revoked(&then, &it));

@@ -13,7 +13,7 @@ use crate::plan::{RestoreOptions, plan};
 use crate::recorder::{OpenArchive, ShardReport, SuspendedJournal};
 use crate::selection::Point;
 use crate::testing::{open_target, run};
-use crate::user_history::UsersAt;
+use crate::user_history::{Sample, UsersAt};
 use crate::verify::verify;
 
 const SERIES: &str = "archive-1";
@@ -789,29 +789,22 @@ fn crash_is_recorded_only_by_the_owner_and_until_the_next_step() {
 }
 
 #[test]
-fn users_of_a_stop_count_only_in_its_step_and_series_and_unless_they_are_older() {
+fn users_are_those_of_the_next_stop_of_the_series_unless_they_are_outdated() {
     let backup = document(String::new(), Position::new("backup".to_owned(), 1), &ALL, (4, 5));
-    let stop = |series: &str, epoch: u64| {
-        let mut stop = document(String::new(), Position::new(series.to_owned(), 2), &[1], (10, 15));
-        let users = UserSet { users_base64: epoch.to_string(), ..UserSet::default() };
-        (stop.users_epoch, stop.users) = (Some(epoch), Some(users));
+    let users = |epoch: u64| UserSet { users_base64: epoch.to_string(), ..UserSet::default() };
+    let stop = |(series, ended, epoch): (&str, u64, u64)| {
+        let position = Position::new(series.to_owned(), 2);
+        let mut stop = document(String::new(), position, &[1], (10, ended));
+        (stop.users_epoch, stop.users) = (Some(epoch), Some(users(epoch)));
         stop
     };
-    for (second, epoch, chosen, is_known) in [
-        (12, 7, "8", true),
-        (12, 8, "", true),
-        (12, 9, "", false),
-        (9, 0, "", false),
-        (16, 0, "", false),
-    ] {
-        let stops = vec![stop(SERIES, 8), stop(SERIES, 7), stop("archive-2", 9)];
-        let (then, epoch) = (UserSet::default(), Some(epoch));
-        let mut found =
-            UsersAt { then, epoch, before: None, recorded_until_us: Some(0), newest: None };
-        crate::users::apply_stops(&mut found, stops, &backup, time(second));
-        assert_eq!(
-            (&*found.then.users_base64, found.recorded_until_us.is_none()),
-            (chosen, is_known)
-        );
+    let sample =
+        |second, epoch| Sample { at_us: time(second), users: users(epoch), epoch: Some(epoch) };
+    let stops = [(SERIES, 12, 6), ("archive-2", 13, 20), (SERIES, 14, 4), (SERIES, 16, 7)];
+    for (second, before, after) in [(9, 5, 9), (11, 5, 6), (13, 6, 7), (17, 7, 9)] {
+        let mut found = UsersAt { before: sample(8, 5), after: Some(sample(40, 9)), newest: None };
+        found.add_stops(stops.map(stop).into(), &backup, time(second));
+        let found = (found.before.users, found.after.unwrap().users);
+        assert_eq!(found, (users(before), users(after)), "{second}");
     }
 }

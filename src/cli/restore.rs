@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use annulus_backup::chain::has_newer_writes;
 use annulus_backup::heads::plan_for;
-use annulus_backup::internal::{is_of_former_owner, last_before_loss};
+use annulus_backup::internal::{is_of_former_owner, last_before_loss, users_time_us};
 use annulus_backup::manifest::{format_time, unix_ms};
 use annulus_backup::nodes::name_nodes;
 use annulus_backup::plan::{Plan, RestoreOptions};
@@ -75,7 +75,7 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
         }
         let users = match arguments.users {
             true => {
-                let time_us = (options.point != Point::Backup).then_some(plan.time_us);
+                let time_us = (options.point != Point::Backup).then(|| users_time_us(&plan));
                 let (backup, renames) = (&plan.backup, &options.namespaces);
                 Some(UserRestore::prepare(&connector, &target, backup, time_us, renames).await?)
             }

@@ -3,6 +3,7 @@
 //! Invariant: a user of the backup whose login or permissions were not restored is named on stderr, and the exit code is 1.
 
 use annulus_backup::Connector;
+use annulus_backup::internal::users_time_us;
 use annulus_backup::manifest::{self, Backup};
 use annulus_backup::plan::{RestoreOptions, plan};
 use annulus_backup::selection::Point;
@@ -37,8 +38,8 @@ pub(super) async fn run_alone(
         (backup, None, namespaces)
     } else {
         let plan = plan(target, options).await?;
-        let namespaces = plan.namespace_names();
-        (plan.backup, Some(plan.time_us), namespaces)
+        let (namespaces, time_us) = (plan.namespace_names(), users_time_us(&plan));
+        (plan.backup, Some(time_us), namespaces)
     };
     let prepared = UserRestore::prepare(connector, target, &backup, time_us, renames).await?;
     let report = apply(prepared, connector, &backup, &namespaces, &arguments.server).await?;

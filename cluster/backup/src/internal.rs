@@ -27,6 +27,7 @@ use super::merger::Merger;
 use super::plan::{Plan, Writes};
 use super::ranges::to_usize;
 use super::reader::{STRIPES, Sources, groups_of};
+use super::selection::Point;
 use super::session::Session;
 use super::share::Share;
 use super::sorter::Run;
@@ -52,6 +53,18 @@ pub fn reporting_catalog(report: impl Fn(bool) + Send + 'static) -> Catalog {
 /// Whether the target was transferred to another cluster after this backup.
 pub async fn is_of_former_owner(target: &Target, backup: &Backup) -> bool {
     super::marker::is_of_former_owner(target, backup).await
+}
+
+/// The time whose users belong to the restored keys. The latest state includes the writes of the node that ended last.
+pub fn users_time_us(plan: &Plan) -> u64 {
+    let Writes::Journals(chain, Point::Latest) = &plan.writes else { return plan.time_us };
+    chain
+        .intervals
+        .iter()
+        .rev()
+        .find_map(|it| it.times)
+        .map_or(0, |it| it.ended_us)
+        .max(plan.time_us)
 }
 
 /// Adds the users of the node's schema to its stop.

@@ -70,7 +70,7 @@ pub(super) struct UsersAt {
     /// `None` if the archive has not recorded the users up to that time.
     pub(super) after: Option<Sample>,
     /// The newest users, if they were recorded after that time.
-    pub(super) newest: Option<UserSet>,
+    pub(super) newest: Option<Sample>,
 }
 
 impl UsersAt {
@@ -86,8 +86,7 @@ impl UsersAt {
         samples.sort_by_key(|(times, _)| times.ended_us);
         let later = samples.iter().filter(|(times, _)| times.ended_us >= time_us);
         let later = later.map(|it| &it.1).filter(|it| it.epoch > self.before.epoch);
-        self.newest =
-            self.newest.take().or(later.max_by_key(|it| it.epoch).map(|it| it.users.clone()));
+        self.newest = later.cloned().chain(self.newest.take()).max_by_key(|it| it.epoch);
         for (times, mut sample) in samples {
             match sample.epoch.cmp(&self.before.epoch) {
                 Ordering::Less => continue,
@@ -161,7 +160,7 @@ pub(super) async fn at(target: &Target, backup: &Backup, time_us: u64) -> Result
     };
     // It is needed only for a warning.
     let newest = OptionFuture::from(later.last().map(|it| load(*it))).await;
-    let newest = newest.and_then(|it| Some(it.ok()?.users));
+    let newest = newest.and_then(|it| Some(sample(*later.last()?, it.ok()?)));
     let (link, until_us) = match (next, head) {
         (Some(next), _) if next.since_us <= time_us => {
             let before = Sample { at_us: next.since_us, ..before.unwrap_or(of_backup) };
@@ -329,7 +328,11 @@ mod tests {
                 let found = at(&target, &backup, second * SECOND).await.unwrap();
                 assert_eq!(found.before.users, users(before), "{second}");
                 assert_eq!(found.after.map(|it| it.users), after.map(users), "{second}");
-                assert_eq!(found.newest, (second < 70).then(|| users("d")), "{second}");
+                assert_eq!(
+                    found.newest.map(|it| it.users),
+                    (second < 70).then(|| users("d")),
+                    "{second}"
+                );
             }
             assert_eq!(expired(&target, "a", 0..25 * SECOND).await.unwrap().len(), 1);
         });
@@ -348,7 +351,7 @@ mod tests {
             }
             target.delete(&path("a", 81 * SECOND)).await.unwrap();
             let found = at(&target, &backup, 75 * SECOND).await.unwrap();
-            assert_eq!((found.before.users, found.newest), (users("d"), None));
+            assert_eq!((found.before.users, found.newest.is_some()), (users("d"), false));
             assert_eq!((found.before.at_us, found.after.is_some()), (70 * SECOND, false));
             assert_eq!(verify(&target, &backup).await, Ok((2, Vec::new())));
         });

@@ -204,7 +204,7 @@ fn describe_doubts(
         ));
     }
     let names =
-        found.newest.as_ref().map(UserSet::users).transpose()?.map(|it| revoked(&then, &it));
+        found.newest.as_ref().map(|it| it.users.users()).transpose()?.map(|it| revoked(&then, &it));
     if let Some(names) = names.filter(|it| !it.is_empty()) {
         doubts.push(format!(
             "these users were dropped or lost a secret after the restored time, and that secret is valid again: {}. \

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use annulus_backup::chain::has_newer_writes;
 use annulus_backup::heads::plan_for;
-use annulus_backup::internal::{is_of_former_owner, last_before_loss, users_time_us};
+use annulus_backup::internal::{is_of_former_owner, last_before_loss, prepare_users};
 use annulus_backup::manifest::{format_time, unix_ms};
 use annulus_backup::nodes::name_nodes;
 use annulus_backup::plan::{Plan, RestoreOptions};
@@ -16,7 +16,6 @@ use annulus_backup::restore::{Restored, restore};
 use annulus_backup::selection::Point;
 use annulus_backup::settings::UnappliedSettings;
 use annulus_backup::target::Target;
-use annulus_backup::users::UserRestore;
 use annulus_node::units::{Size, parse_time};
 use futures_util::future::{Either, select};
 use serde_json::{Map, Value, json};
@@ -74,11 +73,7 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
             );
         }
         let users = match arguments.users {
-            true => {
-                let time_us = (options.point != Point::Backup).then(|| users_time_us(&plan));
-                let (backup, renames) = (&plan.backup, &options.namespaces);
-                Some(UserRestore::prepare(&connector, &target, backup, time_us, renames).await?)
-            }
+            true => Some(prepare_users(&connector, &target, &plan, &options).await?),
             false => None,
         };
         let (dir, observer) = (std::env::temp_dir(), Rc::new(RestoreObserver::new(bar.clone())));

@@ -3,7 +3,7 @@
 //! Invariant: a user of the backup whose login or permissions were not restored is named on stderr, and the exit code is 1.
 
 use annulus_backup::Connector;
-use annulus_backup::internal::users_time_us;
+use annulus_backup::internal::prepare_users;
 use annulus_backup::manifest::{self, Backup};
 use annulus_backup::plan::{RestoreOptions, plan};
 use annulus_backup::selection::Point;
@@ -32,16 +32,18 @@ pub(super) async fn run_alone(
     arguments: &RestoreArguments,
 ) -> Outcome {
     let renames = &options.namespaces;
-    let (backup, time_us, namespaces) = if options.point == Point::Backup {
+    let (prepared, namespaces, backup) = if options.point == Point::Backup {
         let backup = manifest::find(target, arguments.backup.as_deref()).await?;
         let namespaces = selected_namespaces(&backup, renames)?;
-        (backup, None, namespaces)
+        (UserRestore::prepare(connector, target, &backup, None, renames).await?, namespaces, backup)
     } else {
         let plan = plan(target, options).await?;
-        let (namespaces, time_us) = (plan.namespace_names(), users_time_us(&plan));
-        (plan.backup, Some(time_us), namespaces)
+        (
+            prepare_users(connector, target, &plan, options).await?,
+            plan.namespace_names(),
+            plan.backup,
+        )
     };
-    let prepared = UserRestore::prepare(connector, target, &backup, time_us, renames).await?;
     let report = apply(prepared, connector, &backup, &namespaces, &arguments.server).await?;
     let mut output = Output::stdout();
     if arguments.server.json || !output.is_terminal() {

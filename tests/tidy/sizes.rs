@@ -9,7 +9,7 @@ const LINES_MAX: &[(&str, usize)] = &[
     ("bench/", 17_400),
     ("bench/rivals/", 400),
     ("cluster/", 26_200),
-    ("cluster/backup/", 18_350),
+    ("cluster/backup/", 18_400),
     ("cluster/node/", 72_200),
     ("engine/", 42_800),
     ("engine/model/", 4_400),

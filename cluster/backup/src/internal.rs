@@ -24,10 +24,9 @@ pub use super::loss::last_before_loss;
 use super::manifest::{BACKUPS, Backup, StoredFile, StoredShard};
 use super::merge::Found;
 use super::merger::Merger;
-use super::plan::{Plan, Writes};
+use super::plan::{Plan, RestoreOptions, Writes};
 use super::ranges::to_usize;
 use super::reader::{STRIPES, Sources, groups_of};
-use super::selection::Point;
 use super::session::Session;
 use super::share::Share;
 use super::sorter::Run;
@@ -35,8 +34,9 @@ use super::spool::write_error;
 use super::survey::survey;
 use super::table_check::{TableCheck, owner_of, table_identity};
 use super::target::Target;
+use super::users::UserRestore;
 use super::verify::{Verified, verify};
-use super::{BackupError, Result, loss, retention, stops};
+use super::{BackupError, Connector, Result, loss, retention, stops};
 
 /// Whether the archive lacks a node that it needs and that may return.
 pub fn is_awaiting_nodes(session: &Session) -> bool {
@@ -55,16 +55,15 @@ pub async fn is_of_former_owner(target: &Target, backup: &Backup) -> bool {
     super::marker::is_of_former_owner(target, backup).await
 }
 
-/// The time whose users belong to the restored keys. The latest state includes the writes of the node that ended last.
-pub fn users_time_us(plan: &Plan) -> u64 {
-    let Writes::Journals(chain, Point::Latest) = &plan.writes else { return plan.time_us };
-    chain
-        .intervals
-        .iter()
-        .rev()
-        .find_map(|it| it.times)
-        .map_or(0, |it| it.ended_us)
-        .max(plan.time_us)
+/// [`UserRestore::prepare`] for the users that belong to the keys of a plan.
+pub async fn prepare_users(
+    connector: &Connector,
+    target: &Target,
+    plan: &Plan,
+    options: &RestoreOptions,
+) -> Result<UserRestore> {
+    let at = (options.point, plan.time_us);
+    UserRestore::prepare_at(connector, target, &plan.backup, at, &options.namespaces).await
 }
 
 /// Adds the users of the node's schema to its stop.

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::{micros, short_id};
 use super::heads::HEADS;
-use super::interval::ARCHIVE_STEP;
+use super::interval::{ARCHIVE_STEP, Interval};
 use super::manifest::{Author, Backup};
 use super::target::Target;
 use super::{BackupError, Result};
@@ -74,19 +74,34 @@ pub(super) struct UsersAt {
 }
 
 impl UsersAt {
+    /// Chooses the newest users, because the latest state can contain writes from after its time.
+    pub(super) fn choose_newest(&mut self, time_us: u64) {
+        let newest = self.newest.take().filter(|it| it.epoch >= self.before.epoch);
+        self.after = newest.or(self.after.take()).map(|it| Sample { at_us: time_us, ..it });
+    }
+
     /// Uses the stops that are closer to the restored time, unless their nodes lacked an earlier change.
     pub(super) fn add_stops(&mut self, stops: Vec<Backup>, backup: &Backup, time_us: u64) {
-        let samples = stops.into_iter().filter_map(|stop| {
-            let own = stop.interval?;
-            backup.interval.as_ref()?.anchor(&own.position.series)?;
-            let (times, users, epoch) = (own.times?, stop.users?, stop.users_epoch);
-            Some((times, Sample { at_us: times.complete_us, users, epoch }))
-        });
-        let mut samples = Vec::from_iter(samples);
+        let mut samples = Vec::new();
+        for stop in stops {
+            let (at_us, epoch) = (stop.wall().0, stop.users_epoch);
+            let is_own = |it: &Interval| {
+                backup
+                    .interval
+                    .as_ref()
+                    .is_some_and(|base| base.anchor(&it.position.series).is_some())
+            };
+            let Some((own, users)) = stop.interval.filter(is_own).zip(stop.users) else { continue };
+            let sample =
+                Sample { at_us: own.times.map_or(at_us, |it| it.complete_us), users, epoch };
+            // A node that has not checked its clock since its start has no times, but may have the newest users.
+            let newest_epoch = self.newest.as_ref().and_then(|it| it.epoch).max(self.before.epoch);
+            if own.times.is_none_or(|it| it.ended_us >= time_us) && epoch > newest_epoch {
+                self.newest = Some(sample.clone());
+            }
+            samples.extend(own.times.map(|times| (times, sample)));
+        }
         samples.sort_by_key(|(times, _)| times.ended_us);
-        let later = samples.iter().filter(|(times, _)| times.ended_us >= time_us);
-        let later = later.map(|it| &it.1).filter(|it| it.epoch > self.before.epoch);
-        self.newest = later.cloned().chain(self.newest.take()).max_by_key(|it| it.epoch);
         for (times, mut sample) in samples {
             match sample.epoch.cmp(&self.before.epoch) {
                 Ordering::Less => continue,

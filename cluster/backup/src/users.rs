@@ -19,6 +19,7 @@ use serde::de::DeserializeOwned;
 
 use super::catalog::Catalog;
 use super::manifest::{self, Backup, format_time, unix_ms};
+use super::selection::Point;
 use super::target::Target;
 use super::user_history::{self, UsersAt};
 use super::{BackupError, Connector, Result, backup_error, marker, stops};
@@ -86,7 +87,20 @@ impl UserRestore {
         time_us: Option<u64>,
         renames: &'a [(String, String)],
     ) -> LocalBoxFuture<'a, Result<UserRestore>> {
+        let point = time_us.map_or(Point::Backup, Point::Time);
+        UserRestore::prepare_at(connector, target, backup, (point, time_us.unwrap_or(0)), renames)
+    }
+
+    /// The same for the point of a plan, and the time that the plan has reached.
+    pub(super) fn prepare_at<'a>(
+        connector: &'a Connector,
+        target: &'a Target,
+        backup: &'a Backup,
+        (point, time_us): (Point, u64),
+        renames: &'a [(String, String)],
+    ) -> LocalBoxFuture<'a, Result<UserRestore>> {
         Box::pin(async move {
+            let time_us = (point != Point::Backup).then_some(time_us);
             let earlier = match backup.users {
                 Some(_) => None,
                 None => Some(earlier_with_users(target, backup, time_us).await?),
@@ -107,6 +121,9 @@ impl UserRestore {
             if let Some(time_us) = time_us {
                 let mut found = user_history::at(target, backup, time_us).await?;
                 found.add_stops(stops::load_all(target, backup, &[]).await?.0, backup, time_us);
+                if point == Point::Latest {
+                    found.choose_newest(time_us);
+                }
                 warnings.extend(describe_doubts(&found, backup, time_us).map_err(damaged)?);
                 set = found.after.unwrap_or(found.before).users;
             }
@@ -239,7 +256,8 @@ async fn earlier_with_users(
             }
             advice = format!(
                 "restore the data without --users, and then the users of an earlier backup with \
-                 `--users-only --backup {}`",
+                 `--users-only --backup {}`. If later \
+                 changes of the users were archived, use `--users-only --at latest` instead",
                 found.name
             );
             break;

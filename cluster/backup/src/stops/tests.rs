@@ -809,17 +809,11 @@ fn users_are_those_of_the_next_stop_of_the_series_unless_they_are_outdated() {
     }
     let mut found = UsersAt { before: sample(8, 5), after: None, newest: Some(sample(10, 5)) };
     found.add_stops(stops.map(stop).into(), &backup, time(9));
-    assert_eq!(found.newest.unwrap().users, users(7));
-}
+    assert_eq!(found.newest.as_ref().unwrap().users, users(7));
 
-#[test]
-fn users_of_the_latest_state_are_those_of_the_last_stop() {
-    run(async {
-        let fixture = Fixture::new(&[&ALL]).await;
-        fixture.stop(1, 2, 12).await;
-        fixture.stop(2, 2, 14).await;
-        let options = RestoreOptions::new(None, Point::Latest, Vec::new());
-        let plan = plan(&fixture.target, &options).await.unwrap();
-        assert_eq!((plan.time_us, crate::internal::users_time_us(&plan)), (time(12), time(14)));
-    });
+    let mut untimed = stop((SERIES, 18, 8));
+    untimed.interval.as_mut().unwrap().times = None;
+    found.add_stops(vec![untimed], &backup, time(9));
+    found.choose_newest(time(9));
+    assert_eq!(found.after.unwrap().users, users(8));
 }

@@ -59,10 +59,12 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
         for loss in plan.losses() {
             print_error(&format!("warning: {loss}; this restore uses a later backup"));
         }
-        if let Ok(Some(name)) = last_before_loss(&target, &plan.backup, &options.namespaces).await {
+        if let Ok(Some(earlier)) =
+            last_before_loss(&target, &plan.backup, &options.namespaces).await
+        {
             print_error(&format!(
-                "warning: the cluster lost data after the backup {name}; this restore uses a later backup. For the \
-                 state before that loss, use `--backup {name}`"
+                "warning: the cluster had lost data before it made this backup. For the last state before that loss, \
+                 use `{earlier}`"
             ));
         }
         let is_newest = options.backup.is_none() && !matches!(options.point, Point::Time(_));

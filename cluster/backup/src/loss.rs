@@ -13,11 +13,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Result;
+use annulus_engine::model::Timestamp;
+
 use super::catalog::{Catalog, Summary};
 use super::coverage::MissingShards;
-use super::manifest::{BACKUPS, Backup, Loss, StoredShard, list, load_intact};
+use super::manifest::{BACKUPS, Backup, Loss, StoredShard, format_time, list, load, load_intact};
 use super::target::Target;
+use super::{Result, chain};
 
 /// The losses that a new backup must record. `earlier` are the cluster's backups, oldest first.
 pub(super) async fn find(
@@ -57,8 +59,8 @@ pub(super) async fn find(
     Ok(losses)
 }
 
-/// The name of the last backup before the latest loss that the cluster itself had recorded when it made `backup`, as
-/// after `annulus recover`. Only the `namespaces` of a restore count; without any, all do.
+/// The options that restore the last state before the latest loss that the cluster had recorded when it made `backup`,
+/// as after `annulus recover`. Only the `namespaces` of a restore count; without any, all do.
 pub async fn last_before_loss(
     target: &Target,
     backup: &Backup,
@@ -70,10 +72,14 @@ pub async fn last_before_loss(
     let listing = Catalog::default().read(target).await?;
     let earlier = listing.of_cluster(&backup.cluster).take_while(|it| it.entry.name != backup.name);
     let own = earlier.filter(|it| Some(it.begun_us) >= backup.transferred_us);
-    Ok(own
-        .filter(|it| it.loss_epochs.get(name) < Some(epoch))
-        .last()
-        .map(|it| it.entry.name.clone()))
+    let Some(before) = own.filter(|it| it.loss_epochs.get(name) < Some(epoch)).last() else {
+        return Ok(None);
+    };
+    let until_us = async { chain::reach(target, &load(target, &before.entry).await?).await }.await;
+    let until_us =
+        until_us.ok().flatten().filter(|it| *it > Timestamp(before.moment).wall().0 + 1000);
+    let at = until_us.map(|it| format!(" --at {}", format_time(it))).unwrap_or_default();
+    Ok(Some(format!("--backup {}{at}", before.entry.name)))
 }
 
 fn members(backup: &Backup) -> BTreeSet<u32> {

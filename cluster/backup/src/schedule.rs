@@ -214,14 +214,13 @@ impl Plan {
             let stepped = self.connector.session.unless_stopped(step).await;
             // While the archive fails, a further backup would not be continued either.
             unbroken_from.replace(stepped.clone().ok());
-            // After the step, so that the users are known for every time that can be restored. Those of an isolated
-            // node may be outdated.
-            let mut users = Ok(());
-            if self.options.users && (stepped.is_ok() || cluster.has_majority) {
+            stepped?;
+            // After the step, so that the users are known for every time that can be restored.
+            if self.options.users {
                 let recording = self.record_users(&cluster, marker.author());
-                users = self.connector.session.unless_stopped(recording).await;
+                self.connector.session.unless_stopped(recording).await?;
             }
-            stepped.and(users).map(|()| Archiver::ThisProcess)
+            Ok(Archiver::ThisProcess)
         })
     }
 

@@ -21,8 +21,8 @@ use super::manifest::{Author, Backup};
 use super::target::Target;
 use super::{BackupError, Result};
 
-const ADVICE: &str =
-    "restore the data without --users, and the users of a full backup with --users-only";
+const ADVICE: &str = "restore the data without --users. Then --users-only without --at restores the users of the backup, \
+     including those that were removed later";
 
 /// The users from some time on. Times are in microseconds since 2024. Earlier releases omit the optional fields.
 #[derive(Serialize, Deserialize)]
@@ -108,11 +108,14 @@ impl UsersAt {
                 Ordering::Equal => sample.users.clone_from(&self.before.users),
                 Ordering::Greater => {}
             }
+            // If the users have not changed, `after` is the last of many fetches, and only a stop in that step is closer.
+            let is_closer = |after: &Sample| {
+                sample.at_us < after.at_us
+                    && (times.began_us <= time_us || after.users != self.before.users)
+            };
             if times.ended_us < time_us && sample.at_us > self.before.at_us {
                 self.before = sample;
-            } else if (times.began_us..=times.ended_us).contains(&time_us)
-                && self.after.as_ref().is_none_or(|it| sample.at_us < it.at_us)
-            {
+            } else if times.ended_us >= time_us && self.after.as_ref().is_none_or(is_closer) {
                 self.after = Some(sample);
             }
         }

@@ -224,8 +224,8 @@ fn describe_doubts(
         found.newest.as_ref().map(|it| it.users.users()).transpose()?.map(|it| revoked(&then, &it));
     if let Some(names) = names.filter(|it| !it.is_empty()) {
         doubts.push(format!(
-            "these users were dropped or lost a secret after the restored time, and that secret is valid again: {}. \
-             Remove it with `annulus user drop` or `annulus user rotate`",
+            "a secret of these users is valid again, although the cluster no longer had it at the end of the archive: \
+             {}. If it was revoked, remove it with `annulus user drop` or `annulus user rotate`",
             names.join(", ")
         ));
     }

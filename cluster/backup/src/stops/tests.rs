@@ -801,7 +801,7 @@ fn users_are_those_of_the_next_stop_of_the_series_unless_they_are_outdated() {
     let sample =
         |second, epoch| Sample { at_us: time(second), users: users(epoch), epoch: Some(epoch) };
     let stops = [(SERIES, 12, 6), ("archive-2", 13, 20), (SERIES, 14, 4), (SERIES, 16, 7)];
-    for (second, before, after) in [(9, 5, 9), (11, 5, 6), (13, 6, 7), (17, 7, 9)] {
+    for (second, before, after) in [(9, 5, 6), (11, 5, 6), (13, 6, 7), (17, 7, 9)] {
         let mut found = UsersAt { before: sample(8, 5), after: Some(sample(40, 9)), newest: None };
         found.add_stops(stops.map(stop).into(), &backup, time(second));
         let found = (found.before.users, found.after.unwrap().users);
@@ -810,6 +810,7 @@ fn users_are_those_of_the_next_stop_of_the_series_unless_they_are_outdated() {
     let mut found = UsersAt { before: sample(8, 5), after: None, newest: Some(sample(10, 5)) };
     found.add_stops(stops.map(stop).into(), &backup, time(9));
     assert_eq!(found.newest.as_ref().unwrap().users, users(7));
+    assert_eq!(found.after.as_ref().unwrap().users, users(6));
 
     let mut untimed = stop((SERIES, 18, 8));
     untimed.interval.as_mut().unwrap().times = None;

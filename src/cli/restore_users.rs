@@ -176,7 +176,7 @@ fn report(result: &RestoredUsers, login_suffix: &str) {
         if conflict.has_other_secret {
             print_error(&format!(
                 "user {name} exists with another secret and was not changed. To restore the backup's login, run \
-                 `annulus user drop {name}`, then restore with --users-only"
+                 `annulus user drop {name}`, then restore with --users-only and the same --at and --ns"
             ));
         }
         if !conflict.missing_permissions.is_empty() {

@@ -9,6 +9,7 @@
 
 use std::cell::RefCell;
 use std::cmp::Ordering;
+use std::time::Duration;
 
 use annulus_node::commands::UserSet;
 use futures_util::future::OptionFuture;
@@ -21,6 +22,8 @@ use super::manifest::{Author, Backup};
 use super::target::Target;
 use super::{BackupError, Result};
 
+/// How far the time of a fetch may be raised to keep the records in order.
+const LEAD_MAX: Duration = Duration::from_secs(60);
 const ADVICE: &str = "restore the data without --users. Then --users-only without --at restores the users of the backup, \
      including those that were removed later";
 
@@ -109,8 +112,11 @@ impl UsersAt {
                 Ordering::Greater => {}
             }
             // If the users have not changed, `after` is the last of many fetches, and only a stop in that step is closer.
+            // A node that reports no change may have been cut off, unless the cluster stopped with it.
+            let margin_us =
+                if sample.epoch == self.before.epoch { 2 * micros(ARCHIVE_STEP) } else { 0 };
             let is_closer = |after: &Sample| {
-                sample.at_us < after.at_us
+                sample.at_us + margin_us < after.at_us
                     && (times.began_us <= time_us || after.users != self.before.users)
             };
             if times.ended_us < time_us && sample.at_us > self.before.at_us {
@@ -132,11 +138,20 @@ impl UserRecorder {
         users: UserSet,
         schema_epoch: Option<u64>,
     ) -> Result<()> {
-        let (head, known) = self.last.take().unzip();
-        let head = match head {
-            None => load_head(target, &author).await?,
-            head => head,
-        };
+        // Another process may have stood in for this one unnoticed.
+        let stored = load_head(target, &author).await?;
+        let last = self
+            .last
+            .take()
+            .filter(|(own, _)| stored.as_ref().is_none_or(|it| it.fetched_us <= own.fetched_us));
+        let (own, known) = last.unzip();
+        let head = own.or(stored);
+        // The cluster's clock stands still after it was set back. One that was far ahead is not followed.
+        let recent_us = head
+            .as_ref()
+            .map(|it| it.fetched_us.saturating_add(1))
+            .filter(|it| *it < now_us + micros(LEAD_MAX));
+        let now_us = now_us.max(recent_us.unwrap_or(0));
         let previous_us = head.as_ref().map(|it| it.record_us);
         let since_us = head.map_or(now_us.saturating_sub(micros(ARCHIVE_STEP)), |it| it.fetched_us);
         let (since_us, transferred_us) = (since_us.min(now_us), author.transferred_us);
@@ -372,6 +387,29 @@ mod tests {
             assert_eq!((found.before.users, found.newest.is_some()), (users("d"), false));
             assert_eq!((found.before.at_us, found.after.is_some()), (70 * SECOND, false));
             assert_eq!(verify(&target, &backup).await, Ok((2, Vec::new())));
+        });
+    }
+
+    #[test]
+    fn last_fetch_counts_after_an_unnoticed_handover_and_while_the_clock_stands_still() {
+        let dir = tempfile::tempdir().unwrap();
+        let (target, backup) = (open_target(dir.path(), true), backup());
+        let recorders = [UserRecorder::default(), UserRecorder::default()];
+        run(async {
+            for (index, second, name) in [(0, 30, "a"), (1, 40, "b"), (0, 50, "a"), (0, 49, "c")] {
+                let stored = recorders[index].store(
+                    &target,
+                    backup.author(),
+                    second * SECOND,
+                    users(name),
+                    None,
+                );
+                stored.await.unwrap();
+                assert_eq!(
+                    at(&target, &backup, 99 * SECOND).await.unwrap().before.users,
+                    users(name)
+                );
+            }
         });
     }
 

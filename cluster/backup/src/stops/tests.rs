@@ -807,6 +807,12 @@ fn users_are_those_of_the_next_stop_of_the_series_unless_they_are_outdated() {
         let found = (found.before.users, found.after.unwrap().users);
         assert_eq!(found, (users(before), users(after)), "{second}");
     }
+    for (recorded, after) in [(20, 9), (60, 5)] {
+        let mut found =
+            UsersAt { before: sample(8, 5), after: Some(sample(recorded, 9)), newest: None };
+        found.add_stops(vec![stop((SERIES, 15, 5))], &backup, time(14));
+        assert_eq!(found.after.unwrap().users, users(after), "{recorded}");
+    }
     let mut found = UsersAt { before: sample(8, 5), after: None, newest: Some(sample(10, 5)) };
     found.add_stops(stops.map(stop).into(), &backup, time(9));
     assert_eq!(found.newest.as_ref().unwrap().users, users(7));

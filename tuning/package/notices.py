@@ -33,13 +33,11 @@ component leads to its source code. The licence texts follow the list."""
 # For each crate that compiles a C library: the library, and the crate and file that contain its notice.
 C_LIBRARIES = {
     "aws-lc-sys": ("AWS-LC", "aws-lc-sys", "aws-lc/LICENSE"),
-    "glommio": ("liburing", "glommio", "liburing/LICENSE"),
     "mlua-sys": ("Lua", "lua-src", "lua-5.1.5/lua.h"),
     "zstd-sys": ("Zstandard", "zstd-sys", "zstd/LICENSE"),
 }
-# liburing and Zstandard also offer the GPL, but Annulus uses them under the licences above.
+# Zstandard also offers the GPL, but Annulus uses it under the licence above.
 UNUSED_FILES = {
-    "glommio": {"liburing/COPYING", "liburing/COPYING.GPL", "liburing/debian/copyright"},
     "zstd-sys": {"zstd/COPYING"},
 }
 

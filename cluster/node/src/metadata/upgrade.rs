@@ -17,7 +17,7 @@ use annulus_net::wire::Versions;
 pub(crate) use self::feature::Feature;
 
 /// The levels that this build supports. `upgrade/feature.rs` lists what each level adds.
-pub const LEVELS: Versions = Versions { lowest: 1, highest: 6 };
+pub const LEVELS: Versions = Versions { lowest: 1, highest: 7 };
 /// The level from which on there may be users, and the cluster has a secret.
 pub const USERS_LEVEL: u16 = Feature::Users.level();
 /// The level from which on namespaces can be truncated.

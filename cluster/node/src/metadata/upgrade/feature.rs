@@ -125,4 +125,9 @@ features! {
     NamespaceFilters = 6,
     /// Replicas promise and accept a linearizable write in one step.
     Offers = 6,
+
+    /// Linearizable namespaces may have ordered items.
+    LinearizableItems = 7,
+    /// Nodes refuse conditions that they cannot make exact.
+    ExactConditions = 7,
 }

@@ -49,6 +49,15 @@ pub struct StatusArguments {
 }
 
 #[derive(Debug, Args)]
+pub struct FinalizeArguments {
+    /// Do not ask for confirmation. The command asks only on a terminal, if namespaces will refuse conditions.
+    #[arg(long, short)]
+    pub yes: bool,
+    #[command(flatten)]
+    pub status: StatusArguments,
+}
+
+#[derive(Debug, Args)]
 pub struct RepairArguments {
     /// Repair only the partitions of this namespace. Other namespaces may share them.
     #[arg(long, value_name = "NS", conflicts_with = "status")]

@@ -8,9 +8,9 @@ use crate::access::{CertArguments, InviteArguments, LoginArguments, UserArgument
 use crate::backup::{BackupArguments, RestoreArguments};
 use crate::changes::ChangesArguments;
 use crate::cluster::{
-    DecommissionArguments, DrainArguments, MetadataArguments, MovesArguments, RebalanceArguments,
-    RecoverArguments, RepairArguments, ReplaceArguments, RingArguments, SnapshotArguments,
-    StatsArguments, StatusArguments, WeightArguments,
+    DecommissionArguments, DrainArguments, FinalizeArguments, MetadataArguments, MovesArguments,
+    RebalanceArguments, RecoverArguments, RepairArguments, ReplaceArguments, RingArguments,
+    SnapshotArguments, StatsArguments, StatusArguments, WeightArguments,
 };
 use crate::container::{PreStopArguments, ProbeArguments};
 use crate::coordination::{AddArguments, LockArguments, WatchArguments};
@@ -106,7 +106,7 @@ pub enum Command {
         annulus put photo --file ada.jpg\n  \
         date | annulus put now -\n  \
         annulus put room:7 hello --item 2026-12-26T10:00:00Z --ns chat\n  \
-        annulus ns create seats --mode linearizable\n  \
+        annulus ns create seats\n  \
         annulus put 12A taken --ns seats --if-absent")]
     Put(PutArguments),
     /// Print a value.
@@ -356,11 +356,12 @@ pub enum Command {
     /// Finish an upgrade by enabling the new formats.
     #[command(after_help = "Example:\n  \
         annulus finalize\n\n\
-        The command is refused while a node runs an older release. \
+        The command first lists the namespaces that will refuse conditions. \
+        It is refused while a node runs an older release. \
         If no node supports this program's newest format version, the command finalizes the \
         cluster at the nodes' newest format version and exits with code 1. After \
         finalizing, you cannot downgrade.")]
-    Finalize(StatusArguments),
+    Finalize(FinalizeArguments),
     /// Balance the data across shards and hosts.
     #[command(after_help = "Example:\n  \
         annulus rebalance --wait\n\n\

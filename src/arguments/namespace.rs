@@ -17,11 +17,12 @@ pub struct NsArguments {
 pub enum NsCommand {
     /// Create a namespace.
     #[command(after_help = "Examples:\n  \
-        annulus ns create carts --n 3 --mode siblings --ttl 30d\n  \
-        annulus ns create chat --items\n\n\
-        Defaults: `--w quorum --r quorum --mode lww --ttl 0s`, and `--availability ap` (`cp` for \
-        a linearizable namespace). If --dc names several data centres, --w and --r default to \
-        `local`, unless the namespace is linearizable. If you give neither --n nor --dc, both are \
+        annulus ns create orders\n  \
+        annulus ns create chat --items\n  \
+        annulus ns create carts --mode siblings --ttl 30d\n\n\
+        Defaults: `--mode linearizable --w quorum --r quorum --availability cp --ttl 0s`. Without \
+        --mode, `--availability ap` or a --w or --r below a majority selects `lww`. If --dc names \
+        several data centres, --mode is required. If you give neither --n nor --dc, both are \
         copied from the namespace `default`. --compression defaults to the node's option.")]
     Create(NsCreateArguments),
     /// List all namespaces.
@@ -39,16 +40,17 @@ pub enum NsCommand {
         After a change of --n or --dc, data moves in the background, and `annulus status` shows \
         the progress. Namespaces that share their partitions must change together.")]
     #[command(mut_arg("mode", |mode| {
-        mode.help("Accepted only if it is the current mode, which cannot be changed").long_help(None)
+        mode.help("Accepted only if it is the current mode; `annulus ns truncate` changes it").long_help(None)
     }))]
     #[command(mut_arg("items", |items| items.hide(true)))]
     Set(NsChangeArguments),
     /// Delete all keys of one or more namespaces, but keep their settings and permissions.
-    #[command(after_help = "Example:\n  \
-        annulus ns truncate carts\n\n\
+    #[command(after_help = "Examples:\n  \
+        annulus ns truncate carts\n  \
+        annulus ns truncate default --mode linearizable\n\n\
         Separate several names with commas. The keys are deleted in one step, and connected \
         clients see no errors. Requires the `govern` permission.")]
-    Truncate(NsRemoveArguments),
+    Truncate(NsTruncateArguments),
     /// Delete a namespace and all its keys.
     #[command(after_help = "Example:\n  \
         annulus ns drop carts")]
@@ -64,6 +66,15 @@ pub struct NsRemoveArguments {
     pub yes: bool,
     #[command(flatten)]
     pub server: Server,
+}
+
+#[derive(Debug, Args)]
+pub struct NsTruncateArguments {
+    #[command(flatten)]
+    pub removal: NsRemoveArguments,
+    /// Also change the mode. To keep the keys, export them first and import them afterwards.
+    #[arg(long, value_enum)]
+    pub mode: Option<Mode>,
 }
 
 #[derive(Debug, Args)]
@@ -89,12 +100,11 @@ pub struct NsChangeArguments {
     /// Read consistency level: a number of replicas, one, quorum, all, local or each.
     #[arg(long, value_name = "LEVEL")]
     pub r: Option<namespaces::Level>,
-    /// How concurrent writes are resolved. The mode cannot be changed later. In a cluster, writes
-    /// to a linearizable namespace are synced to disk even with `--durability periodic`.
+    /// How concurrent writes are resolved. In a cluster, writes to a linearizable namespace
+    /// are synced to disk even with `--durability periodic`.
     #[arg(long, value_enum)]
     pub mode: Option<Mode>,
-    /// Store groups of ordered items, for `annulus range`. This cannot be changed later, and
-    /// requires the mode lww or siblings.
+    /// Store groups of ordered items, for `annulus range`. This cannot be changed later.
     #[arg(long)]
     pub items: bool,
     /// Behaviour during a network partition.

@@ -17,6 +17,7 @@ use annulus_node::commands::{
     AdminRequest, Attention, ClusterStatus, Named, NodeRow, NodeState, RepairQuery, RepairReply,
     Replica, RingQuery, RingReport, SnapshotRow, check_snapshot_name,
 };
+use annulus_node::internal::Feature;
 use annulus_node::metadata::member_commands::{MemberArgs, Rebalanced, WeightArgs};
 use annulus_node::metadata::members::weight_of;
 use annulus_node::metadata::upgrade::LEVELS;
@@ -27,11 +28,14 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use crate::cli::arguments::{
-    CheckedStatusArguments, MemberArguments, RebalanceArguments, RepairArguments, RingArguments,
-    Server, SnapshotArguments, SnapshotCommand, StatsArguments, StatusArguments, WeightArguments,
+    CheckedStatusArguments, FinalizeArguments, MemberArguments, RebalanceArguments,
+    RepairArguments, RingArguments, Server, SnapshotArguments, SnapshotCommand, StatsArguments,
+    StatusArguments, WeightArguments,
 };
 use crate::cli::data::{format_time, key};
-use crate::cli::output::{Output, Table, finish, format_micros, many, print_error, print_notice};
+use crate::cli::output::{
+    Output, Table, confirm, finish, format_micros, is_interactive, many, print_error, print_notice,
+};
 use crate::cli::remote::{self, TIMEOUT_LONG, connect, failure};
 use crate::cli::wait::{
     Awaited, connected_status, limit_text, progress_text, wait_until, wait_until_complete,
@@ -425,8 +429,11 @@ fn wait_for_end(arguments: &MemberArguments) -> Outcome {
 
 /// The nodes refuse to finalize only if their format versions differ from each other. They cannot know that this program
 /// is newer than all of them, as it is when a package was upgraded and no node was restarted.
-pub(super) fn finalize(arguments: StatusArguments) -> Outcome {
+pub(super) fn finalize(FinalizeArguments { yes, status: arguments }: FinalizeArguments) -> Outcome {
     let server = &arguments.server;
+    if announce_refusals(server)? && !yes && is_interactive() && !confirm("Finalize the upgrade?") {
+        return Err(Failure::new(Exit::NotStarted, "cancelled; the upgrade is not finalized"));
+    }
     let reply: Changed = remote::command(server, &AdminRequest::Finalize)?;
     if server.json {
         print_json(&reply).map_err(Failure::after_change)?;
@@ -456,6 +463,33 @@ pub(super) fn finalize(arguments: StatusArguments) -> Outcome {
         wait_until_complete(server, Awaited::Running).map_err(Failure::after_change)?;
     }
     Ok(Exit::Success)
+}
+
+/// Names the namespaces that begin to refuse conditions if the upgrade is finalized now. Returns whether there are any.
+fn announce_refusals(server: &Server) -> Result<bool, Failure> {
+    let status: ClusterStatus = remote::command(server, &AdminRequest::Status)?;
+    let level = Feature::ExactConditions.level();
+    let members = || status.nodes.iter().filter(|row| row.state() != NodeState::Replaced);
+    if status.level >= level
+        || members().count() < 2
+        || members().any(|row| row.level < Some(level))
+    {
+        return Ok(false);
+    }
+    let listed: Value = remote::command(server, &AdminRequest::NsList)?;
+    let rows = listed["namespaces"].as_array().into_iter().flatten();
+    let affected = rows.filter(|row| row["mode"] != "linearizable" && row["n"] != 1);
+    let names: Vec<&str> = affected.filter_map(|row| row["name"].as_str()).collect();
+    if !names.is_empty() {
+        print_error(&format!(
+            "after the upgrade is finalized, these namespaces refuse conditions, because they are not linearizable: \
+             {}. That includes `update` in the mode `lww`, and Redis commands that depend on the old value, such as \
+             INCR, SET NX, HSET and EXPIRE. To convert a namespace, stop its writers and export it. After finalizing, \
+             run `annulus ns truncate NAME --mode linearizable`, and import it",
+            names.join(", ")
+        ));
+    }
+    Ok(!names.is_empty())
 }
 
 /// Each release that nodes report, with those nodes.

@@ -402,6 +402,8 @@ struct Import {
     bytes: usize,
     /// Only with `--if-absent`.
     guards: Option<Guards>,
+    /// The flags of its conditional puts.
+    condition_flags: OperationFlags,
     pace: Option<Pace>,
     bar: ProgressBar,
     shows_progress: bool,
@@ -423,6 +425,7 @@ impl Import {
             behind: 0,
             bytes: 0,
             guards: arguments.if_absent.then(|| Guards::new(namespace.mode())),
+            condition_flags: namespace.asynchronous().loader_flags(),
             pace: arguments.rate.map(Pace::new),
             shows_progress: !bar.is_hidden(),
             bar,
@@ -558,7 +561,9 @@ impl Import {
         let step = sent.guard.as_ref().map_or(Step::Write, |guard| guard.step(&sent.line));
         let (condition, flags, value) = match step {
             Step::Write => (Condition::Always, flags, sent.line.value.clone()),
-            Step::PutIfAbsent => (Condition::IfAbsent, flags, sent.line.value.clone()),
+            Step::PutIfAbsent => {
+                (Condition::IfAbsent, flags.with(self.condition_flags), sent.line.value.clone())
+            }
             // The driver sends such a delete as a read.
             Step::CheckAbsence => {
                 (Condition::IfAbsent, flags.with_if(true, OperationFlags::STRICT), None)

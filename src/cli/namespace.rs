@@ -5,15 +5,15 @@
 use std::collections::BTreeMap;
 
 use annulus_net::client::Error;
-use annulus_node::commands::{AdminRequest, Named, NamespaceChange};
+use annulus_node::commands::{AdminRequest, Conversion, Named, NamespaceChange};
 use annulus_node::metadata::namespaces::{Quota, QuotaSettings, Settings};
-use annulus_node::metadata::redis::database_of;
 use annulus_node::units::{Size, Span};
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::cli::arguments::{
-    NsArguments, NsChangeArguments, NsCommand, NsCreateArguments, NsRemoveArguments, Server,
+    NsArguments, NsChangeArguments, NsCommand, NsCreateArguments, NsRemoveArguments,
+    NsTruncateArguments, Server,
 };
 use crate::cli::output::{
     Output, Table, confirm, finish, is_interactive, print_error, print_notice,
@@ -29,11 +29,16 @@ pub(super) fn run(arguments: NsArguments) -> Outcome {
                 separate: separate.then_some(true),
                 ..to_change(&change)?
             });
-            let exit = change_by(&change.server, &command, &format!("created {}", change.name))?;
-            if change.mode.is_none() {
-                change.name.split(',').for_each(warn_of_redis_default);
+            let reply: Value = remote::command(&change.server, &command)?;
+            print_notice(&format!("created {}", change.name));
+            if change.mode.is_none() && reply["mode"] == "lww" {
+                print_error(&format!(
+                    "`{}` has the mode `lww`, because a linearizable namespace requires a majority for every request; \
+                     a cluster refuses conditions in it",
+                    change.name
+                ));
             }
-            Ok(exit)
+            print_reply(reply, change.server.json).map_err(Failure::after_change)
         }
         NsCommand::Set(change) => {
             if change.items {
@@ -51,28 +56,24 @@ pub(super) fn run(arguments: NsArguments) -> Outcome {
             let command = AdminRequest::NsDrop(Named { name: named.name });
             change_by(&named.server, &command, &done)
         }
-        NsCommand::Truncate(named) => {
+        NsCommand::Truncate(NsTruncateArguments { removal: named, mode }) => {
             let question = format!("Delete all keys of `{}`?", named.name);
             confirm_removal(&named, named.name.split(','), &question)?;
-            let done = format!("deleted all keys of {}", named.name);
-            let command = AdminRequest::NsTruncate(Named { name: named.name });
+            let (name, mut done) =
+                (named.name.clone(), format!("deleted all keys of {}", named.name));
+            let command = match mode {
+                None => AdminRequest::NsTruncate(Named { name }),
+                Some(mode) => {
+                    done += &format!(", and set the mode to {}", mode.name());
+                    AdminRequest::NsConvert(Conversion { name, mode })
+                }
+            };
             change_by(&named.server, &command, &done)
         }
         NsCommand::List(only) => {
             let reply: Value = remote::command(&only.server, &AdminRequest::NsList)?;
             if only.server.json { print_reply(reply, true) } else { list(reply, only.wide) }
         }
-    }
-}
-
-/// Warns if a namespace that was created without `--mode` is a Redis database, whose first use selects a safer mode.
-fn warn_of_redis_default(name: &str) {
-    if database_of(name).is_some() {
-        print_error(&format!(
-            "warning: the Redis database `{name}` has the default mode `lww`, in which a cluster can lose increments \
-             and grant a lock twice. For counters and locks, drop it and create it with `--mode linearizable`; \
-             `--mode lww` avoids this warning"
-        ));
     }
 }
 

@@ -52,8 +52,7 @@ fn for_command(typed: &str) -> Option<String> {
         }
         "append" | "getset" | "cas" => {
             "read the version with `annulus get KEY --json`, then write with `annulus put KEY \
-             VALUE --if-version V`. Use a linearizable namespace: in a last-write-wins namespace \
-             a condition can lose updates when a node pauses"
+             VALUE --if-version V`"
         }
         "select" | "use" => "--ns NAME selects the namespace of a command",
         "ping" | "info" | "nodes" | "cluster" => "`annulus status` shows the nodes",

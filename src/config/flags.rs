@@ -43,12 +43,12 @@ pub enum Durability {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum RedisMode {
-    /// Linearizable if a node has `durability` sync and all nodes are in one data centre, otherwise lww.
+    /// Linearizable, unless another node is set to lww.
     #[default]
     Auto,
     /// Counters, locks and transactions are exact. A key needs a majority of its replicas.
     Linearizable,
-    /// Last write wins. Counters, locks and transactions can lose updates when a node pauses or is cut off.
+    /// Last write wins. A cluster refuses writes that depend on the old value, such as INCR, SET NX and EXPIRE.
     Lww,
 }
 

@@ -20,6 +20,7 @@ mod coordination;
 mod copies;
 mod credentials;
 mod data_centres;
+mod defaults;
 mod disk_full;
 mod drive_pairs;
 mod drivers;

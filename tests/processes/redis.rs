@@ -45,7 +45,7 @@ impl Client {
     }
 
     /// Sends a line, and returns the first line of the reply.
-    fn line(&mut self, line: &str) -> String {
+    pub(crate) fn line(&mut self, line: &str) -> String {
         self.0.write_all(format!("{line}\r\n").as_bytes()).unwrap();
         self.reply().expect("the server answers")
     }

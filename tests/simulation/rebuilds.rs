@@ -718,7 +718,12 @@ fn write_that_reads_a_damaged_key_runs_on_another_replica() {
         flush_and_damage(&mut cluster, 0);
         call(&mut cluster, namespace, Verb::Get, Level::Count(1));
         wait(&mut cluster, "the damage is found", |it| is_damaged(it, 0) && it.are_clients_idle());
-        write(&mut cluster, 0, 0..1, PlannedCall { verb, ..put(namespace) });
+        write(
+            &mut cluster,
+            0,
+            0..1,
+            PlannedCall { verb, flags: OperationFlags::STALE_OK, ..put(namespace) },
+        );
         assert!(is_damaged(&cluster, 0));
         check(&mut cluster, options);
     }

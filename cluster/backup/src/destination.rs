@@ -70,6 +70,8 @@ pub(super) struct Destination {
     namespace: Namespace,
     patience: Rc<Patience>,
     pub(super) mode: Mode,
+    /// The mode in which the backup's records were written.
+    pub(super) stored_mode: Mode,
     /// Before this restore.
     pub(super) state: State,
     /// Whether this restore has sent any key.
@@ -141,20 +143,10 @@ pub(super) async fn inspect(
     let listed = settings::list(client).await?;
     let (mut states, mut created_earlier) = (Vec::new(), BTreeSet::new());
     for (stored, name) in wanted {
-        let row = settings::row_of(&listed, name);
-        let Some(mode) =
-            row.and_then(|row| serde_json::from_value::<Mode>(row["mode"].clone()).ok())
-        else {
+        let Some(mode) = settings::mode_of(&listed, name) else {
             states.push(State::Missing);
             continue;
         };
-        if stored.settings.mode.is_some_and(|stored| stored != mode) {
-            return Err(BackupError::Negative(format!(
-                "the namespace `{name}` exists with a different mode; restore it under another name with `--ns \
-                 {}={name}-restored`",
-                stored.name
-            )));
-        }
         let namespace = client.namespace(name).await.map_err(backup_error)?;
         if namespace.has_items() != NamespaceId(stored.id).has_items() {
             let (with, without) =
@@ -177,11 +169,19 @@ pub(super) async fn inspect(
         let markers = read_marker(&namespace, patience).await?.values;
         created_earlier
             .extend(markers.iter().flat_map(|it| created_names(&it.value)).map(str::to_owned));
-        states.push(match (is_empty, !markers.is_empty()) {
+        let state = match (is_empty, !markers.is_empty()) {
             (_, true) => State::Marked,
             (true, _) => State::Empty,
             _ => State::Occupied,
-        });
+        };
+        if state == State::Empty && mode != stored.mode() && settings::is_new_default(&listed, name)
+        {
+            // The conversion gives it a new ID, after which only the markers show that it is new.
+            created_earlier.insert(name.clone());
+        } else {
+            check_mode(stored, name, mode)?;
+        }
+        states.push(state);
     }
     // A restore may have been interrupted while it removed its markers.
     let occupied = wanted.iter().zip(&states).find(|(_, state)| **state == State::Occupied);
@@ -207,6 +207,19 @@ pub(super) async fn inspect(
     Ok(Inspection { states, created })
 }
 
+/// Fails unless a namespace of this mode can store the backup's values as they are.
+fn check_mode(stored: &StoredNamespace, name: &str, mode: Mode) -> Result<()> {
+    if stored.mode() == mode || (stored.mode(), mode) == (Mode::Lww, Mode::Linearizable) {
+        return Ok(());
+    }
+    Err(BackupError::Negative(format!(
+        "the namespace `{name}` exists with a different mode; restore it under another name with `--ns \
+         {}={name}-restored`, or delete its keys first with `annulus ns truncate {name} --mode {}`",
+        stored.name,
+        stored.mode().name()
+    )))
+}
+
 pub(super) fn occupied_error(stored: &StoredNamespace, name: &str, problem: &str) -> BackupError {
     // Redis clients can select only numbered databases.
     let other =
@@ -225,14 +238,20 @@ pub(super) async fn open(
     wanted: impl IntoIterator<Item = (&(StoredNamespace, String), &State)>,
 ) -> Result<Destinations> {
     let mut destinations = Destinations::new();
+    // The client's own list can predate the conversion of `default`.
+    let listed = settings::list(client).await?;
     for ((stored, name), state) in wanted {
         if *state == State::Missing {
             create(client, patience, stored, name).await?;
         }
+        let listed_mode = settings::mode_of(&listed, name).filter(|_| *state != State::Missing);
+        let mode = listed_mode.unwrap_or(stored.mode());
+        check_mode(stored, name, mode)?;
         let destination = Destination {
             namespace: client.namespace(name).await.map_err(backup_error)?,
             patience: Rc::clone(patience),
-            mode: stored.settings.mode.unwrap_or(Mode::Lww),
+            mode,
+            stored_mode: stored.mode(),
             state: *state,
             has_written: Cell::new(false),
             has_warned_of_duplicates: Cell::new(false),
@@ -253,7 +272,7 @@ async fn create(
     stored: &StoredNamespace,
     name: &str,
 ) -> Result<()> {
-    let mut settings = stored.settings.clone();
+    let mut settings = Settings { mode: Some(stored.mode()), ..stored.settings.clone() };
     settings.dc.take_if(|_| lacks_data_centre(client, &stored.settings));
     let send = async |separate: bool| {
         let change = NsChange { name: name.to_owned(), settings: settings.clone() };
@@ -453,7 +472,7 @@ impl Destination {
 
     /// Writes the values that the namespace does not have.
     pub(super) async fn write(&self, run: &str, mut items: Vec<Item>) -> Result<()> {
-        if self.mode == Mode::Lww {
+        if self.stored_mode == Mode::Lww {
             items.iter_mut().for_each(|it| drop(it.values.drain(..it.values.len() - 1)));
         }
         let backoff = self.patience.backoff(self.namespace.name());
@@ -467,8 +486,9 @@ impl Destination {
             // A sibling replaces nothing, and needs no condition.
             let absent =
                 if self.mode == Mode::Siblings { Condition::Always } else { Condition::IfAbsent };
+            let flags = self.namespace.loader_flags();
             let mut options =
-                vec![WriteOptions { condition: absent, ..WriteOptions::default() }; count];
+                vec![WriteOptions { condition: absent, flags, ..WriteOptions::default() }; count];
             if may_exist {
                 let is_resumed = self.state == State::Marked && self.mode == Mode::Siblings;
                 let reads = match is_uncertain || is_resumed {
@@ -677,7 +697,7 @@ impl Item {
         let keys = std::iter::repeat_n((self.key, options), self.values.len());
         keys.zip(self.values).map(move |((key, options), (value, expiry_ms))| {
             let ttl = if expiry_ms == 0 { Ttl::Never } else { Ttl::At(expiry_ms) };
-            let options = WriteOptions { ttl, flags: self.flags, ..options };
+            let options = WriteOptions { ttl, flags: options.flags.with(self.flags), ..options };
             BatchOperation::Put { key, value, options }
         })
     }
@@ -690,7 +710,11 @@ impl Item {
                 unreachable!("a restore only puts")
             };
             if owner == items.len() {
-                items.push(Item { key, flags: options.flags, values: Vec::new() });
+                items.push(Item {
+                    key,
+                    flags: options.flags.only(OperationFlags::HASHED),
+                    values: Vec::new(),
+                });
             }
             let expiry_ms = if let Ttl::At(expiry_ms) = options.ttl { expiry_ms } else { 0 };
             items[owner].values.push((value, expiry_ms));

@@ -31,6 +31,13 @@ pub struct StoredNamespace {
     pub separate: bool,
 }
 
+impl StoredNamespace {
+    /// The mode in which its records were written.
+    pub(super) fn mode(&self) -> Mode {
+        self.settings.mode.unwrap_or(Mode::Lww)
+    }
+}
+
 /// Namespaces by ID.
 pub(super) type Namespaces = BTreeMap<u32, StoredNamespace>;
 

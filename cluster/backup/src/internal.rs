@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use annulus_engine::identity::Identity;
 use annulus_engine::model::{NamespaceId, Timestamp, WallMicros};
-use annulus_node::metadata::namespaces::{Mode, Schema};
+use annulus_node::metadata::namespaces::Schema;
 use flate2::write::GzEncoder;
 use indicatif::ProgressBar;
 use tokio::task::LocalSet;
@@ -268,8 +268,7 @@ impl OfflineTarget {
 
 fn merge_all(sources: &Sources, plan: &Plan, now: WallMicros) -> Result<Contents> {
     let namespaces = || plan.namespaces.iter().map(|(it, _)| it);
-    let mode_of =
-        |it: &StoredNamespace| (NamespaceId(it.id), it.settings.mode.unwrap_or(Mode::Lww));
+    let mode_of = |it: &StoredNamespace| (NamespaceId(it.id), it.mode());
     let (modes, mut holes) = (BTreeMap::from_iter(namespaces().map(mode_of)), Vec::new());
     let mut contents = Contents::default();
     for group in groups_of(modes.keys().copied()) {

@@ -131,7 +131,7 @@ async fn execute_plan(
     let size_max = client.welcome().map_or(usize::MAX, |it| it.limits.value_size_max as usize);
     let run = marker_value(run, &created, size_max);
     let marking = async {
-        settings::configure_new_default(&client, &plan.namespaces, &*patience.observer).await?;
+        settings::configure_new_default(&client, &plan.namespaces, patience).await?;
         create_and_mark(&client, patience, plan, &states, &run).await.map_err(with_resume_advice)
     };
     let destinations = match &mut workers {

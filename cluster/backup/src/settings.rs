@@ -7,17 +7,19 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use annulus_net::client::Client;
-use annulus_node::commands::{AdminCommand, Command, FeedChange, NsChange, QuotaChange};
+use annulus_net::client::{Client, ScanOptions};
+use annulus_node::commands::{
+    AdminCommand, Command, Conversion, FeedChange, NsChange, QuotaChange,
+};
 use annulus_node::metadata::compression::Compression;
-use annulus_node::metadata::namespaces::{DEFAULT_NAME, Quota, Schema, Settings};
+use annulus_node::metadata::namespaces::{DEFAULT_NAME, Mode, Quota, Schema, Settings};
 use annulus_node::units::Size;
 use serde_json::{Map, Value, json};
 
 use super::destination::lacks_data_centre;
 use super::history::StoredNamespace;
-use super::observer::Observer;
-use super::{Result, send_command};
+use super::patience::Patience;
+use super::{Result, backup_error, send_command};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -56,23 +58,29 @@ impl UnappliedSettings {
     }
 }
 
-/// Gives the `default` of a new cluster the backup's value of each setting that still has its initial value. Every cluster
-/// has that namespace, so no restore can create it. The quota and the change feed are left to [`apply`].
+/// Gives the `default` of a new cluster the backup's mode, and its value of each setting that still has its initial value.
+/// Every cluster has that namespace, so no restore can create it. The quota and the change feed are left to [`apply`].
 pub(super) async fn configure_new_default(
     client: &Client,
     wanted: &[(StoredNamespace, String)],
-    observer: &dyn Observer,
+    patience: &Patience,
 ) -> Result<()> {
-    let listed = list(client).await?;
+    let (listed, observer) = (list(client).await?, &patience.observer);
     let Some((stored, name)) = wanted.iter().find(|(_, name)| is_new_default(&listed, name)) else {
         return Ok(());
     };
-    let initial = json!(Schema::new(Compression::Lz4).by_name(name).map(|it| it.settings()));
+    let mut mode = mode_of(&listed, name).unwrap_or(stored.mode());
+    let initial = if mode == Mode::Linearizable { Schema::of_new_cluster } else { Schema::new };
+    let initial = json!(initial(Compression::Lz4).by_name(name).map(|it| it.settings()));
+    if mode != stored.mode() && convert_if_empty(client, patience, name, stored.mode()).await? {
+        mode = stored.mode();
+    }
+    let levels: &[&str] = if mode == stored.mode() { &["w", "r", "availability"] } else { &[] };
     let (backup, current) = (json!(stored.settings), row_of(&listed, name).unwrap_or(&Value::Null));
     let placement: &[&str] =
         if lacks_data_centre(client, &stored.settings) { &["n"] } else { &["n", "dc"] };
     // The placement is a step of its own, because other namespaces may share it.
-    for fields in [placement, &["w", "r", "availability", "compression", "ttl_ms"]] {
+    for fields in [placement, levels, &["compression", "ttl_ms"]] {
         let changed = fields.iter().filter(|it| {
             current[it] == initial[it] && !backup[it].is_null() && backup[it] != current[it]
         });
@@ -94,8 +102,33 @@ pub(super) async fn configure_new_default(
     Ok(())
 }
 
+/// Gives a namespace another mode, unless it contains keys. Returns whether it has that mode now.
+async fn convert_if_empty(
+    client: &Client,
+    patience: &Patience,
+    name: &str,
+    mode: Mode,
+) -> Result<bool> {
+    let namespace = client.namespace(name).await.map_err(backup_error)?;
+    let mut scanner = namespace.scan(ScanOptions { count_max: 1, ..ScanOptions::default() });
+    if patience.retry(name, async || scanner.next_page().await).await?.is_some() {
+        return Ok(false);
+    }
+    let command = AdminCommand::NsConvert(Conversion { name: name.to_owned(), mode });
+    let (converted, mode) = (send_command::<Value>(client, &command, TIMEOUT).await, mode.name());
+    patience.observer.notice(&match &converted {
+        Ok(_) => format!("the namespace `{name}` now has the mode of the backup, `{mode}`"),
+        Err(error) => {
+            format!(
+                "warning: cannot give the namespace `{name}` the backup's mode `{mode}`: {error}"
+            )
+        }
+    });
+    Ok(converted.is_ok())
+}
+
 /// A truncation changes the ID. The settings of a `default` that was in use are its operator's choice.
-fn is_new_default(listed: &Value, name: &str) -> bool {
+pub(super) fn is_new_default(listed: &Value, name: &str) -> bool {
     name == DEFAULT_NAME && row_of(listed, name).is_some_and(|row| row["id"] == 0)
 }
 
@@ -118,7 +151,7 @@ pub(super) async fn apply(
         {
             match send_command::<Value>(client, &command, TIMEOUT).await {
                 Ok(_) => current = completed,
-                Err(error) if created.contains(name) => return Err(error),
+                Err(error) if created.contains(name) && name != DEFAULT_NAME => return Err(error),
                 // Filling an existing namespace requires no permission to change it. The difference is reported.
                 Err(_) => {}
             }
@@ -148,6 +181,11 @@ pub(super) async fn list(client: &Client) -> Result<Value> {
 /// The row of a namespace in the reply of `ns.list`.
 pub(super) fn row_of<'a>(listed: &'a Value, name: &str) -> Option<&'a Value> {
     listed["namespaces"].as_array()?.iter().find(|row| row["name"] == *name)
+}
+
+/// The mode of a namespace in the reply of `ns.list`.
+pub(super) fn mode_of(listed: &Value, name: &str) -> Option<Mode> {
+    serde_json::from_value(row_of(listed, name)?["mode"].clone()).ok()
 }
 
 /// The settings that are compared. Replication and consistency levels are not: they depend on the cluster's nodes.

@@ -78,7 +78,7 @@ impl<'a> Walk<'a> {
     ) -> Result<Walked> {
         let (sender, mut receiver) = mpsc::channel(STRIPES);
         let threads = (0..STRIPES).map(|stripe| {
-            let namespaces = destinations.iter().map(|(id, it)| (*id, OpenBatch::new(it.mode)));
+            let namespaces = destinations.iter().map(|(id, it)| (*id, OpenBatch::new(it)));
             let collector = Collector {
                 stripe,
                 namespaces: namespaces.collect(),
@@ -126,13 +126,14 @@ impl<'a> Walk<'a> {
 /// The batch that a thread is collecting for a namespace.
 struct OpenBatch {
     mode: Mode,
+    stored_mode: Mode,
     items: Vec<Item>,
     bytes: usize,
 }
 
 impl OpenBatch {
-    fn new(mode: Mode) -> OpenBatch {
-        OpenBatch { mode, items: Vec::new(), bytes: 0 }
+    fn new(&Destination { mode, stored_mode, .. }: &Destination) -> OpenBatch {
+        OpenBatch { mode, stored_mode, items: Vec::new(), bytes: 0 }
     }
 }
 
@@ -173,7 +174,7 @@ impl Collector {
     fn add(&mut self, merger: &Merger<'_>) -> Result<()> {
         let key = merger.key();
         let Some(batch) = self.namespaces.get_mut(&key.namespace) else { return Ok(()) };
-        let values = merger.live_values(batch.mode, self.now)?;
+        let values = merger.live_values(batch.stored_mode, self.now)?;
         if values.is_empty() {
             return Ok(());
         }

@@ -170,6 +170,17 @@ pub struct Named {
     pub name: String,
 }
 
+/// Arguments of `ns.convert`.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Conversion {
+    /// The namespace, or several, separated by commas.
+    pub name: String,
+    /// Their new mode.
+    pub mode: crate::metadata::namespaces::Mode,
+}
+
 /// Arguments of `config.set`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -176,7 +176,8 @@ impl Commands<'_> {
             AdminRequest::MapSet(change) => MetadataChange::Topology(change),
             AdminRequest::MembersStay(which) => MetadataChange::Stay(NodeId(which.node)),
             AdminRequest::NsChange(change) => MetadataChange::Namespace(change, cx.wall),
-            AdminRequest::NsTruncate(named) => MetadataChange::Truncate(named.name),
+            AdminRequest::NsTruncate(named) => MetadataChange::Truncate(named.name, None),
+            AdminRequest::NsConvert(it) => MetadataChange::Truncate(it.name, Some(it.mode)),
             AdminRequest::RedisFlush(named) => MetadataChange::Flush(named.name),
             AdminRequest::RedisCreate(named) => {
                 return redis_options::create_database(cx, self.forwards, origin, deadline, named);

@@ -558,7 +558,17 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         };
         let mut is_absent = false;
         let is_late = session.lateness.is_late(place);
+        let inexact = match &step {
+            Step::Change(step)
+                if step.writes
+                    && let Some(change) = &step.change =>
+            {
+                operation::check_condition(self.cx, change).err()
+            }
+            _ => None,
+        };
         let begun = match &mut step {
+            _ if let Some(refusal) = &inexact => Err(refusal.failure()),
             Step::Change(step) if is_late && step.writes => Err(late_write()),
             Step::Flush(_) | Step::Transfer(_) if is_late => Err(late_write()),
             Step::Walk(walk) if walk.needs_contribution() => {

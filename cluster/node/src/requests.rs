@@ -8,6 +8,7 @@
 
 pub(crate) mod admission;
 mod batching;
+pub(crate) mod conditions;
 pub(crate) mod coordinator;
 pub(crate) mod feed;
 mod forwarded;

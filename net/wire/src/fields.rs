@@ -273,7 +273,7 @@ impl From<Duration> for Ttl {
 /// | 7   | CONTEXT      | put, delete      | size, 2 bytes, and the context      |
 /// | 8   | ONCE         | put, delete      | client and number, 16 bytes         |
 /// | 9   | VERSION_ONLY | get              |                                     |
-/// | 10  | STALE_OK     | get              |                                     |
+/// | 10  | STALE_OK     | all              |                                     |
 /// | 11  | NO_CONTEXT   | get              |                                     |
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 #[repr(transparent)]
@@ -300,7 +300,9 @@ impl OperationFlags {
     pub const ONCE: OperationFlags = OperationFlags(1 << 8);
     /// Answer with versions, without values.
     pub const VERSION_ONLY: OperationFlags = OperationFlags(1 << 9);
-    /// If no replica is as fresh as requested, answer with the freshest instead of refusing.
+    /// If no replica is as fresh as requested, answer with the freshest instead of refusing. For a write outside
+    /// linearizable namespaces: test its condition on one replica instead of refusing; only for servers with the feature
+    /// `STALE_CONDITIONS`.
     pub const STALE_OK: OperationFlags = OperationFlags(1 << 10);
     /// Answer without a context: the client will write nothing that depends on the answer. Only for
     /// servers with the feature `NO_CONTEXT`.
@@ -318,7 +320,7 @@ impl OperationFlags {
     pub const HEDGING: OperationFlags = OperationFlags(0b111 << 12);
     /// The flags that the options of a write keep.
     pub(crate) const WRITE_CHOICES: OperationFlags =
-        OperationFlags(0b1111 | Self::HEDGING.0 | Self::ADD.0);
+        OperationFlags(0b100_0000_1111 | Self::HEDGING.0 | Self::ADD.0);
 
     /// Flags that add no field or condition: the caller may set them directly.
     pub const CHOICES: OperationFlags = OperationFlags(0b1110_0000_1111);
@@ -326,9 +328,9 @@ impl OperationFlags {
     pub(crate) const GET: OperationFlags = OperationFlags(0b1110_0000_1111);
     /// Flags of a put.
     pub(crate) const PUT: OperationFlags =
-        OperationFlags(0b001_1111_1111 | Self::HEDGING.0 | Self::ADD.0);
+        OperationFlags(0b101_1111_1111 | Self::HEDGING.0 | Self::ADD.0);
     /// Flags of a delete.
-    pub(crate) const DELETE: OperationFlags = OperationFlags(0b001_1010_1111 | Self::HEDGING.0);
+    pub(crate) const DELETE: OperationFlags = OperationFlags(0b101_1010_1111 | Self::HEDGING.0);
 
     /// The flags with which the key of a scanned record is read or written again, in any namespace or cluster:
     /// [`OperationFlags::HASHED`] if the key was written with that flag, else none.

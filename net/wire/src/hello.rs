@@ -74,6 +74,10 @@ pub const FEATURE_HEDGED: u64 = 1 << 14;
 /// Feature: an ADD may have an idempotency key, a WATCH may be of any kind, and a feed may use
 /// [`MAJORITY`](super::changes::MAJORITY).
 pub const FEATURE_COORDINATION: u64 = 1 << 15;
+/// Feature: the server refuses a condition that it cannot make exact, unless the write has the flag
+/// [`STALE_OK`](super::fields::OperationFlags::STALE_OK).
+#[doc(hidden)]
+pub const FEATURE_STALE_CONDITIONS: u64 = 1 << 16;
 /// Longest client or namespace name, in bytes.
 pub const NAME_SIZE_MAX: usize = 256;
 /// Longest credential, in bytes.

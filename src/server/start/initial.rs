@@ -35,7 +35,7 @@ pub(crate) struct Begun {
 /// Creates a cluster of this node alone. Its secret is random unless one is given.
 pub(super) fn create(node: &Node, secret: Option<ClusterSecret>) -> Result<Begun, NodeError> {
     let config = node.config();
-    let schema = Schema::new(config.compression).with_origin(random_numbers()?[0] | 1);
+    let schema = Schema::of_new_cluster(config.compression).with_origin(random_numbers()?[0] | 1);
     let schema = schema.with_secret(secret.unwrap_or(ClusterSecret(random_bytes()?)));
     let cluster = config.cluster_key(schema.origin(), true)?.cluster();
     let schema = bootstrap_single_node(node, schema, cluster, config.partition_bits)?;
@@ -52,7 +52,7 @@ pub(super) fn create_from_list(node: &Node) -> Result<Begun, NodeError> {
     if map.members.len() > 1 {
         node.note_list_member();
     }
-    let (schema, own) = (Schema::new(config.compression).founded(map), OriginId(members.own().0));
+    let (schema, own) = (Schema::of_list(config.compression, map), OriginId(members.own().0));
     Ok(Begun { schema, own, shard_count: None })
 }
 

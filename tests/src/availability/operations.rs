@@ -159,7 +159,8 @@ impl Row {
             Namespace::Items => Mode::Lww,
         };
         let usual = schema.get(LWW).expect("it always exists").settings();
-        let settings = Settings { mode: Some(mode), availability: None, ..usual };
+        let availability = usual.availability.filter(|_| mode != Mode::Linearizable);
+        let settings = Settings { mode: Some(mode), availability, ..usual };
         if let Namespace::Items = self.namespace {
             let creation = ItemsCreation::new(NsChange { name: self.name.to_owned(), settings });
             let ordinary = creation.ordinary().apply(&schema, Compression::Lz4);
@@ -285,7 +286,9 @@ async fn read_and_write(session: &mut Session, before: Before) -> Outcome {
 async fn conditions(session: &mut Session) -> Outcome {
     let keys = keys("conditional", KEYS);
     let put = |session: &Session, number: usize, condition| {
-        let options = WriteOptions { condition, ..WriteOptions::default() };
+        // Restores and imports use conditions in every mode.
+        let flags = OperationFlags::STALE_OK;
+        let options = WriteOptions { condition, flags, ..WriteOptions::default() };
         session.write(&keys[number], Some(&keys[number]), options)
     };
     let if_absent: Vec<_> = (0..KEYS).map(|it| put(session, it, Condition::IfAbsent)).collect();

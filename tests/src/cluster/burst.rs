@@ -63,7 +63,9 @@ impl Burst {
             let (token, level, flags) = (Token::MIN, Level::Quorum, OperationFlags::STRICT);
             let options = WriteOptions { level, flags, ..WriteOptions::default() };
             let put = |condition| {
-                let options = WriteOptions { condition, ..options };
+                let is_inexact = condition != Condition::Always && namespace != REGISTERS;
+                let flags = flags.with_if(is_inexact, OperationFlags::STALE_OK);
+                let options = WriteOptions { condition, flags, ..options };
                 let value = (&value[..]).into();
                 Operation::Put(Put { token, namespace, key, value, ttl: Ttl::Default, options })
             };

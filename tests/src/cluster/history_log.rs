@@ -16,7 +16,7 @@ use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
 use annulus_net::wire::response::{ReadReply, ValueRef, decode_failure, decode_write};
 use annulus_net::wire::status::{Class, Status};
 
-use super::{PlantedBug, REGISTERS};
+use super::{PlantedBug, REGISTERS, SIBLINGS};
 use crate::calls::{PlannedCall, Verb};
 use crate::checker::levels;
 use crate::checker::losses::KeyFaults;
@@ -34,6 +34,8 @@ pub(super) struct PendingCall {
     pub(super) event: EventId,
     pub(super) invoked: Instant,
     pub(super) is_read: bool,
+    /// It relies on a condition outside a linearizable namespace.
+    is_inexact: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -132,6 +134,8 @@ pub(super) struct HistoryLog {
     pub(super) local_namespaces: Vec<NamespaceId>,
     /// Whether a forwarded write keeps its deadline.
     pub(super) has_timed_writes: bool,
+    /// Whether the cluster has had a format version that refuses inexact conditions from its start.
+    pub(super) refuses_conditions: bool,
     pub(super) planted_bug: Option<PlantedBug>,
     /// The versions that reads last returned, for conditional writes.
     shown: BTreeMap<(NamespaceId, u32), annulus_net::wire::fields::Version>,
@@ -295,6 +299,13 @@ impl HistoryLog {
         let token = Token::of(plan.namespace, &key_name(plan.key), HASH_SEED);
         history.placement.tokens.insert(plan.key, token);
         let plan = self.planted_bug.map_or(*plan, |bug| bug.alter_call(*plan, history));
+        let tests_one_replica = condition != Condition::Always
+            && plan.namespace != REGISTERS
+            && !(plan.namespace == SIBLINGS && context.is_some());
+        // Most are sent as a restore sends them.
+        let is_loaded = tests_one_replica && !self.next_value.is_multiple_of(3);
+        let flags = plan.flags.with_if(is_loaded, OperationFlags::STALE_OK);
+        let is_inexact = tests_one_replica && !flags.has(OperationFlags::STALE_OK);
         let request = OwnedRequest {
             namespace: plan.namespace,
             key: key_name(plan.key),
@@ -303,7 +314,7 @@ impl HistoryLog {
             ttl_ms: plan.ttl_ms,
             level: plan.level,
             primary: plan.primary,
-            flags: plan.flags,
+            flags,
             condition,
             context,
             once: None,
@@ -311,7 +322,7 @@ impl HistoryLog {
         };
         let is_read = plan.verb == Verb::Get;
         let (namespace, key) = place;
-        (PendingCall { namespace, key, event, invoked: now, is_read }, request)
+        (PendingCall { namespace, key, event, invoked: now, is_read, is_inexact }, request)
     }
 
     /// Records a read by somebody who is no client.
@@ -399,6 +410,12 @@ impl HistoryLog {
             Class::MayBeApplied => (Answer::Perhaps, Vec::new()),
         };
         self.check_status(call, status, body);
+        if call.is_inexact && self.refuses_conditions && status.class() == Class::Answered {
+            let mut topologies = self.histories[&call.namespace].placement.until(call.key, now.0);
+            if topologies.all(|(it, partition)| it.replicas(partition).len() > 1) {
+                self.wrong.push(format!("key {}: an inexact condition was tested", call.key));
+            }
+        }
         self.settle(call, now, answer);
         (!context.is_empty()).then_some(context)
     }
@@ -422,7 +439,8 @@ impl HistoryLog {
             let since = history.converged_before(call.invoked.0).unwrap_or(0);
             KeyFaults::of(history, call.key).is_damaged_everywhere(since..=u64::MAX)
         };
-        if [Status::BAD_CONTEXT, Status::BAD_REQUEST].contains(&status)
+        if status == Status::BAD_CONTEXT
+            || (status == Status::BAD_REQUEST && !call.is_inexact)
             || (status == Status::CORRUPT && !has_no_intact_replica())
         {
             let message = decode_failure(status, body).map_or("?", |failure| failure.message);

@@ -19,6 +19,8 @@ use crate::history::{ClockOffsets, Mark};
 const TIMED_WRITES_VERSION: u16 = 4;
 /// The format version from which promises carry clocks.
 const PROMISE_CLOCKS_VERSION: u16 = 6;
+/// The first format version that refuses inexact conditions.
+const EXACT_CONDITIONS_VERSION: u16 = 7;
 
 /// What has been recorded so far.
 #[derive(Default)]
@@ -67,6 +69,7 @@ impl SimCluster {
             None => {
                 // A node on a new disk starts with this schema again.
                 self.history_log.has_timed_writes = schema.level() >= TIMED_WRITES_VERSION;
+                self.history_log.refuses_conditions = schema.level() >= EXACT_CONDITIONS_VERSION;
                 if schema.level() >= PROMISE_CLOCKS_VERSION {
                     self.history_log.note_clocks_in_promises();
                 }

@@ -13,7 +13,7 @@ use annulus_engine::options::Durability;
 use annulus_node::internal::SafetyRule;
 use annulus_node::metadata::compression::Compression;
 use annulus_node::metadata::namespaces::{
-    Level as NamespaceLevel, Mode as NamespaceMode, Schema, Settings,
+    Availability, Level as NamespaceLevel, Mode as NamespaceMode, Schema, Settings,
 };
 use annulus_node::metadata::secret::ClusterSecret;
 
@@ -243,7 +243,9 @@ pub(super) fn schema(options: &ClusterOptions, partition_bits: u32) -> Schema {
         ..Settings::default()
     };
     schema.set("default", &settings).expect("plain settings");
-    let siblings = Settings { mode: Some(NamespaceMode::Siblings), ..settings.clone() };
+    let availability = Some(Availability::Ap);
+    let siblings =
+        Settings { mode: Some(NamespaceMode::Siblings), availability, ..settings.clone() };
     let made = schema.create("siblings", &siblings, Compression::None);
     assert_eq!(made, Ok(SIBLINGS));
     if options.mix.targets.iter().any(|target| target.namespace == REGISTERS) {
@@ -257,7 +259,7 @@ pub(super) fn schema(options: &ClusterOptions, partition_bits: u32) -> Schema {
             schema.create("gap", &Settings::default(), Compression::None).expect("a name");
             schema.drop("gap").expect("it was made");
         }
-        let few = Settings { n: Some(options.replicas_few), ..Settings::default() };
+        let few = Settings { n: Some(options.replicas_few), availability, ..Settings::default() };
         assert_eq!(schema.create("few", &few, Compression::None), Ok(FEW));
     }
     let member = |node| NodeInfo {

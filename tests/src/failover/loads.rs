@@ -310,9 +310,11 @@ fn write<'a>(
     value: Option<&'a [u8]>,
     condition: Condition,
 ) -> Operation<'a> {
+    let is_inexact = condition != Condition::Always && namespace == LWW;
+    let flags = OperationFlags::default().with_if(is_inexact, OperationFlags::STALE_OK);
     let (token, options) = (
         Token::of(namespace, key, HASH_SEED),
-        WriteOptions { condition, ..WriteOptions::default() },
+        WriteOptions { condition, flags, ..WriteOptions::default() },
     );
     match value.map(Into::into) {
         Some(value) => {

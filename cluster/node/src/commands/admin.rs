@@ -11,6 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
+use crate::commands::Conversion;
 use crate::commands::recovery::Recover;
 use crate::commands::redis::{REDIS_OPTIONS, REDIS_SCRIPTS, ScriptRequest};
 use crate::commands::{
@@ -90,6 +91,8 @@ admin_requests! {
         NsDrop(it: Named) = "ns.drop", changes: true;
         /// Deletes all records of a namespace, or of several whose names are separated by commas.
         NsTruncate(it: Named) = "ns.truncate", changes: true;
+        /// The same, and gives the namespaces a mode.
+        NsConvert(it: Conversion) = "ns.convert", changes: true;
 
         /// Returns one row per node.
         Status = "status", changes: false;

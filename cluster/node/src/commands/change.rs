@@ -28,7 +28,7 @@ use crate::metadata::member_commands::{
     Join, Joined, MemberArgs, MemberLocations, Raise, Readdress, Rebalanced, WeightArgs,
 };
 use crate::metadata::namespaces::losses::Loss;
-use crate::metadata::namespaces::{Refusal, Schema, TopologyChange};
+use crate::metadata::namespaces::{Mode, Refusal, Schema, TopologyChange};
 use crate::metadata::secret::ClusterSecret;
 use crate::metadata::upgrade;
 use crate::metadata::upgrade::Feature;
@@ -68,8 +68,8 @@ pub(crate) enum MetadataChange {
     Base(SchemaChange),
     /// Create or change namespaces, as requested at this time.
     Namespace(NamespaceChange, WallMicros),
-    /// Truncate the namespaces with these names, separated by commas.
-    Truncate(String),
+    /// Truncate the namespaces with these names, separated by commas, and give them this mode.
+    Truncate(String, Option<Mode>),
     /// The same for FLUSHDB and FLUSHALL. A cluster that is not finalized drops and creates them again.
     Flush(String),
     /// Add permissions to a user.
@@ -193,8 +193,11 @@ impl MetadataChange {
             MetadataChange::Flush(names) if !schema.has(Feature::Truncation) => {
                 changed.recreate(names).map(|()| emptied(names, changed))
             }
-            MetadataChange::Truncate(names) | MetadataChange::Flush(names) => {
+            MetadataChange::Flush(names) => {
                 changed.truncate(names).map(|()| emptied(names, changed))
+            }
+            MetadataChange::Truncate(names, mode) => {
+                changed.truncate_to(names, *mode).map(|()| emptied(names, changed))
             }
             MetadataChange::Grant(change) => {
                 permissions::grant(change, &mut changed).map(|reply| with_reply(reply, changed))

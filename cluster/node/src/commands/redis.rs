@@ -41,7 +41,7 @@ pub struct SharedScript {
 pub(crate) struct RedisOptions {
     /// `redis-mode`; `None` is `auto`.
     pub(crate) mode: Option<Mode>,
-    /// Whether `durability` is `sync`.
+    /// Whether `durability` is `sync`. Nodes of format version 6 require this field.
     pub(crate) is_synced: bool,
     /// The port of `redis-cluster-listen`.
     pub(crate) cluster_port: Option<u16>,
@@ -60,15 +60,10 @@ pub struct RedisBehaviour {
     pub lists_own_slots: bool,
 }
 
-/// The mode of a new database. If the nodes differ, the mode that loses no updates wins.
-///
-/// Unless a mode is configured, the database is linearizable where that does not make writes wait for a disk or for
-/// another data centre that they otherwise do not wait for.
-pub(crate) fn database_mode(nodes: &[RedisOptions], is_one_data_centre: bool) -> Mode {
+/// The mode of a new database: `lww` only if a node is configured so, and none as linearizable.
+pub(crate) fn database_mode(nodes: &[RedisOptions]) -> Mode {
     let is_configured = |mode: &Mode| nodes.iter().any(|it| it.mode == Some(*mode));
-    let is_cheap = is_one_data_centre && nodes.iter().any(|it| it.is_synced);
-    let automatic = if is_cheap { Mode::Linearizable } else { Mode::Lww };
-    [Mode::Linearizable, Mode::Lww].into_iter().find(is_configured).unwrap_or(automatic)
+    [Mode::Linearizable, Mode::Lww].into_iter().find(is_configured).unwrap_or(Mode::Linearizable)
 }
 
 #[cfg(test)]
@@ -77,18 +72,13 @@ mod tests {
 
     #[test]
     fn database_mode_is_the_same_in_any_order_of_the_nodes() {
-        let node = |mode, is_synced| RedisOptions { mode, is_synced, cluster_port: None };
+        let node = |mode| RedisOptions { mode, ..RedisOptions::default() };
         let (exact, lww) = (Mode::Linearizable, Mode::Lww);
-        for (one, other, is_one_data_centre, expected) in [
-            (node(None, true), node(None, false), true, exact),
-            (node(None, false), node(None, false), true, lww),
-            (node(None, true), node(None, true), false, lww),
-            (node(Some(lww), true), node(None, true), true, lww),
-            (node(Some(exact), false), node(None, false), false, exact),
-            (node(Some(exact), true), node(Some(lww), true), true, exact),
-        ] {
+        for (one, other, expected) in
+            [(None, None, exact), (Some(lww), None, lww), (Some(exact), Some(lww), exact)]
+        {
             for nodes in [[one, other], [other, one]] {
-                assert_eq!(database_mode(&nodes, is_one_data_centre), expected, "{nodes:?}");
+                assert_eq!(database_mode(&nodes.map(node)), expected, "{nodes:?}");
             }
         }
     }

@@ -70,6 +70,9 @@ pub enum AdminCommand {
     NsFeed(FeedChange),
     /// `ns.truncate`: deletes all records of a namespace, or of several whose names are separated by commas.
     NsTruncate(Named),
+    /// `ns.convert`: the same, and gives the namespaces a mode.
+    #[doc(hidden)]
+    NsConvert(crate::commands::Conversion),
     /// FLUSHDB and FLUSHALL: like `ns.truncate`, but also works before the cluster is finalized. It has no name of its
     /// own in the native protocol.
     RedisFlush(Named),
@@ -206,8 +209,8 @@ conversions! {
         MembersWeigh(it) MembersDrain(it) MembersStop(it) Finalize Split UserList UserAdd(it) UserRotate(it)
         UserDrop(it) CertCa CertRotate(it) SnapshotCreate(it) SnapshotList SnapshotDelete(it) BackupBegin(it)
         BackupEnd(it) BackupRead(it) BackupDrop(it) Hot ConfigShow ConfigSet(it);
-    AdminCommand: Stats NsTruncate(it) RedisFlush(it) RedisCreate(it) Compact(it) CompactStatus MembersJoin(it)
-        MembersAddress(it) MembersRejoin(it) MembersPeers MembersRecover(it) Rebalance UserGrant(it) UserRevoke(it)
+    AdminCommand: Stats NsTruncate(it) NsConvert(it) RedisFlush(it) RedisCreate(it) Compact(it) CompactStatus
+        MembersJoin(it) MembersAddress(it) MembersRejoin(it) MembersPeers MembersRecover(it) Rebalance UserGrant(it) UserRevoke(it)
         UserExport UserImport(it) BackupJournal(it) BackupUpload(it) MapSet(it) MembersStay(it)
         BackupLoad(it) Slow(it) Clock;
     PeerCommand: AdoptSchema(it) Stopping PlannedStop(it) Location StoredBytes StopBefore(it) AcceptLoss LiveNodes

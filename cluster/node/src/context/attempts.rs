@@ -12,7 +12,9 @@ use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::model::{NamespaceId, Timestamp};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{Condition, OnceId, TimestampBounds};
-use annulus_net::wire::hello::{FEATURE_COORDINATION, FEATURE_HEDGE, FEATURE_HEDGED};
+use annulus_net::wire::hello::{
+    FEATURE_COORDINATION, FEATURE_HEDGE, FEATURE_HEDGED, FEATURE_STALE_CONDITIONS,
+};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
@@ -36,6 +38,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         for (feature, bits) in [
             (Feature::HedgedWrites, FEATURE_HEDGE | FEATURE_HEDGED),
             (Feature::Coordination, FEATURE_COORDINATION),
+            (Feature::ExactConditions, FEATURE_STALE_CONDITIONS),
         ] {
             if self.schema.has(feature) {
                 Rc::make_mut(&mut self.server_info).welcome.features |= bits;

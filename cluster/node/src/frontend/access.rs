@@ -441,6 +441,7 @@ fn check_command(
         AdminRequest::NsDrop(named)
         | AdminRequest::NsTruncate(named)
         | AdminRequest::RedisFlush(named) => governs(&named.name),
+        AdminRequest::NsConvert(conversion) => governs(&conversion.name),
         // A quota protects other namespaces, so those who govern this one cannot change it.
         AdminRequest::NsChange(_)
         | AdminRequest::Repair(_)

@@ -71,7 +71,7 @@ impl NamespaceChange {
         match schema_of(state) {
             Some(current) if current.generation() >= known.generation() => Some(current),
             None if state.version > known.generation() => None,
-            _ => Some(known),
+            _ => Some(known.for_change()),
         }
     }
 }
@@ -203,7 +203,7 @@ impl Registers {
 /// An operator needs this time to restore what was deleted by mistake.
 fn log_deletion(change: &MetadataChange) {
     let (command, namespaces) = match change {
-        MetadataChange::Truncate(names) => ("ns truncate", names),
+        MetadataChange::Truncate(names, _) => ("ns truncate", names),
         MetadataChange::Base(SchemaChange::Namespaces(Command::NsDrop(named))) => {
             ("ns drop", &named.name)
         }

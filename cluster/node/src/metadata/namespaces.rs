@@ -39,7 +39,9 @@ pub use crate::metadata::namespaces::level::Level;
 pub(crate) use crate::metadata::namespaces::level::QuorumRule;
 pub use crate::metadata::namespaces::quota::{Quota, QuotaSettings};
 pub use crate::metadata::namespaces::settings::{Availability, Mode, Namespace, Settings};
-use crate::metadata::namespaces::settings::{changed, check_name, fresh};
+use crate::metadata::namespaces::settings::{
+    changed, check_mode_is_given, check_name, converted, created, fresh,
+};
 pub use crate::metadata::namespaces::topology::{TopologyChange, TopologySettings};
 use crate::metadata::secret::ClusterSecret;
 use crate::metadata::upgrade::Feature;
@@ -62,6 +64,8 @@ pub const DATA_CENTRES_MAX: usize = 16;
 const ID_STEP: u32 = 1 << PLACEMENT_GROUP_BITS;
 /// Secrets of a cluster that are valid at once: the newest, and the one that it replaced.
 const SECRETS_MAX: usize = 2;
+/// The greatest epoch of a cluster's schema before its first change.
+const INITIAL_EPOCH: u64 = 2;
 
 /// Why a change was refused. The schema is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,10 +136,13 @@ impl Schema {
         &self.forced_removals
     }
 
-    /// The schema of a new node: only `default`, with this compression.
+    /// The schema of a data directory that stores none: only `default`, with this compression and the settings under
+    /// which the first release wrote such a directory.
     #[must_use]
     pub fn new(compression: Compression) -> Schema {
-        let default = Namespace { compression, ..fresh(NamespaceId(0), DEFAULT_NAME) };
+        let (mode, availability) = (Mode::Lww, Availability::Ap);
+        let default =
+            Namespace { compression, mode, availability, ..fresh(NamespaceId(0), DEFAULT_NAME) };
         // The lowest level, because the founders of a cluster may run two releases.
         let level = LEVELS.lowest;
         let (namespaces, users, secrets) = (vec![default], Vec::new(), Vec::new());
@@ -158,6 +165,28 @@ impl Schema {
             users,
             secrets,
         }
+    }
+
+    /// The schema of a new cluster: only `default`, with the default settings and this compression.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_new_cluster(compression: Compression) -> Schema {
+        let default = Namespace { compression, ..fresh(NamespaceId(0), DEFAULT_NAME) };
+        Schema { namespaces: vec![default], ..Schema::new(compression) }
+    }
+
+    /// The schema with which an empty node of a bootstrap list starts. The node may have lost its disk in a cluster that
+    /// has never changed its schema, and whose `default` is `lww`. That schema has [`INITIAL_EPOCH`], and must win.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_list(compression: Compression, map: ClusterMap) -> Schema {
+        Schema { epoch: INITIAL_EPOCH - 1, ..Schema::of_new_cluster(compression).founded(map) }
+    }
+
+    /// The same schema as the base of a change, whose result is never [initial](Schema::is_initial).
+    pub(crate) fn for_change(self) -> Schema {
+        let least = if self.map.is_some() { INITIAL_EPOCH } else { 0 };
+        Schema { epoch: self.epoch.max(least), ..self }
     }
 
     /// The same schema for a cluster that a node of this version founds alone, with a new secret.
@@ -315,7 +344,7 @@ impl Schema {
     /// Whether this is the schema with which the nodes of a bootstrap list start.
     #[must_use]
     pub fn is_initial(&self) -> bool {
-        self.epoch <= 2
+        self.epoch <= INITIAL_EPOCH
     }
 
     /// The greatest number of replicas of a namespace.
@@ -362,7 +391,15 @@ impl Schema {
     #[inline]
     #[must_use]
     pub fn current_id(&self, id: NamespaceId) -> NamespaceId {
+        if id.0 == 0 && self.namespaces.first().is_none_or(|first| first.id != id) {
+            return self.by_name(DEFAULT_NAME).map_or(id, |default| default.id);
+        }
         self.id_ranges.owner(id).filter(|current| id < *current).unwrap_or(id)
+    }
+
+    /// Whether ID 0 leads to this namespace although that had another mode under that ID.
+    pub(crate) fn is_converted_default(&self, namespace: &Namespace) -> bool {
+        namespace.name == DEFAULT_NAME && self.first_id(namespace.id).0 != 0
     }
 
     /// The ID that the namespace with this current ID was created with. HELLO reports it, because every node knows it.
@@ -439,12 +476,10 @@ impl Schema {
         }
         let mut next_id = self.next_id;
         ids::take_ids(&mut next_id, 1)?;
-        let mut namespace = Namespace { compression, ..fresh(NamespaceId(self.next_id), name) };
-        if settings.mode == Some(Mode::Linearizable) {
-            namespace.availability = Availability::Cp;
-        }
+        check_mode_is_given(settings)?;
+        let namespace = Namespace { compression, ..fresh(NamespaceId(self.next_id), name) };
+        let mut namespace = created(namespace, &self.with_usual_copies(settings))?;
         let mut next = self.clone();
-        let mut namespace = changed(namespace, &self.with_usual_copies(settings))?;
         let placement_group = next.begin_in_placement_group(&namespace.copies())?;
         namespace.id.0 |= u32::try_from(placement_group.index()).expect("one of eight");
         let id = namespace.id;
@@ -472,14 +507,7 @@ impl Schema {
         let mut next = self.clone();
         for name in names.split(',') {
             let index = self.index(name)?;
-            let old = &self.namespaces[index];
-            if settings.mode.is_some_and(|mode| mode != old.mode) {
-                return Err(Refusal::Invalid(
-                    "the mode of a namespace is fixed; create another namespace and copy the data with export and import"
-                        .to_owned(),
-                ));
-            }
-            next.namespaces[index] = changed(old.clone(), settings)?;
+            next.namespaces[index] = changed(&self.namespaces[index], settings)?;
         }
         next.check()?;
         next.move_copies(self)?;
@@ -555,6 +583,12 @@ impl Schema {
     /// # Errors
     /// [`Refusal`]; nothing changed.
     pub fn truncate(&mut self, names: &str) -> Result<(), Refusal> {
+        self.truncate_to(names, None)
+    }
+
+    /// The same, and gives the namespaces this mode. One whose mode changes is created again, because drivers learn a
+    /// mode only with a new ID.
+    pub(crate) fn truncate_to(&mut self, names: &str, mode: Option<Mode>) -> Result<(), Refusal> {
         if !self.has(Feature::Truncation) {
             return Err(Refusal::State(format!(
                 "cannot truncate a namespace: that needs level {required} of the cluster's formats, and the \
@@ -566,6 +600,10 @@ impl Schema {
         let mut next = self.clone();
         for name in names.split(',').collect::<BTreeSet<_>>() {
             let index = next.index(name)?;
+            if let Some(mode) = mode.filter(|it| *it != next.namespaces[index].mode) {
+                next.convert(index, mode)?;
+                continue;
+            }
             let id = next.id_ranges.advance(next.namespaces[index].id, &mut next.next_id)?;
             next.change_id(index, id);
         }
@@ -583,13 +621,40 @@ impl Schema {
         let mut next = self.clone();
         for name in names.split(',').collect::<BTreeSet<_>>() {
             let index = next.droppable(name)?;
-            let old = next.namespaces[index].id;
-            let id = NamespaceId(ids::take_ids(&mut next.next_id, 1)?.start + old.0 % ID_STEP);
-            next.id_ranges.remove(old);
-            next.change_id(index, id);
+            next.replace_id(index)?;
         }
         next.epoch += 1;
         *self = next;
+        Ok(())
+    }
+
+    fn convert(&mut self, index: usize, mode: Mode) -> Result<(), Refusal> {
+        let name = &self.namespaces[index].name;
+        if !self.has(Feature::Conversions) {
+            return Err(Refusal::State(format!(
+                "cannot change the mode of `{name}`: that requires format version {}, and the cluster has version {}; \
+                 run `annulus finalize` once every node runs this version",
+                Feature::Conversions.level(),
+                self.level
+            )));
+        }
+        if mode == Mode::Siblings && self.feeds.contains_key(name) {
+            return Err(Refusal::Invalid(format!(
+                "cannot change the mode of `{name}` to `siblings`, which has no change feed; turn the feed off with \
+                 `annulus ns set {name} --changes 0s`"
+            )));
+        }
+        self.namespaces[index] = converted(self.namespaces[index].clone(), mode);
+        self.replace_id(index)
+    }
+
+    /// Gives a namespace a new ID, to which its old IDs other than 0 do not lead.
+    fn replace_id(&mut self, index: usize) -> Result<(), Refusal> {
+        let old = self.namespaces[index].id;
+        let kept_bits = (old.0 % ID_STEP) | (old.0 & NamespaceId::ITEMS_BIT);
+        let id = NamespaceId(ids::take_ids(&mut self.next_id, 1)?.start | kept_bits);
+        self.id_ranges.remove(old);
+        self.change_id(index, id);
         Ok(())
     }
 

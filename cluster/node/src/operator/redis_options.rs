@@ -73,12 +73,10 @@ pub(super) fn create_database<D: Disk, R: Runtime>(
     // The change itself needs time too.
     let until = cx.now.after_nanos(OPTIONS_NANOS.min(deadline.nanos_since(cx.now) / 2));
     let (own, others, wall) = (own(cx), request(cx, forwards, until), cx.wall);
-    let topology = &cx.network.topology;
-    let is_one_data_centre = topology.nodes().iter().all(|node| topology.is_near(node.id));
     cx.spawn(async move {
         let nodes: Vec<_> =
             others.await.into_iter().filter_map(|(_, it)| it).chain([own]).collect();
-        let mode = database_mode(&nodes, is_one_data_centre);
+        let mode = database_mode(&nodes);
         if nodes.iter().any(|it| it.mode.is_some_and(|configured| configured != mode)) {
             tracing::warn!(namespace = name, "the nodes differ in redis-mode; using linearizable");
         }

@@ -34,7 +34,7 @@ pub(crate) enum CommandError {
     Siblings { database: u8, namespace: String },
     #[error(
         "NOPERM database {database} does not exist, and only an administrator can create it: `annulus ns create \
-         {namespace} --mode linearizable`"
+         {namespace}`"
     )]
     MayNotCreate { database: u8, namespace: String },
     #[error(
@@ -42,6 +42,9 @@ pub(crate) enum CommandError {
          ordinary client on the `redis-listen` port"
     )]
     Minority,
+    /// The reason for which a condition is refused.
+    #[error("ERR {0}")]
+    Inexact(String),
     /// The reply to the failed creation of the database.
     #[error("{0}")]
     CreationFailed(String),

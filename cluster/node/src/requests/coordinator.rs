@@ -45,6 +45,7 @@ use crate::metadata::namespaces::{Mode, Namespace};
 use crate::metrics::Stage;
 use crate::requests::admission::admit::{self, DataRequest, Verdict};
 use crate::requests::admission::gate::Obstacle;
+use crate::requests::conditions;
 use crate::requests::coordinator::current::ReadSet;
 use crate::requests::levels::{defaults, is_conditional, needs_others, requirement_in, scope_of};
 use crate::requests::linearizable::{derived, single};
@@ -303,6 +304,13 @@ impl Replication {
             return Ok(());
         }
 
+        if let Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) = request
+            && let Err(refusal) = conditions::check(cx, namespace, options)
+        {
+            cx.refuse(target, refusal.failure());
+            return Ok(());
+        }
+
         // 2. Skip the plan on a single node, or share that of an open batch.
         let has_room = self.quorums.has_local_room(cx, request, namespace.mode, deadline);
         let target = match namespace.mode {
@@ -487,7 +495,11 @@ impl Replication {
             Ok(ResolvedOperation::Write(write)) => write,
             Err(failure) => return refuse(cx, target, failure),
         };
-        if replicas == [own] && fallbacks.is_empty() && others.is_empty() {
+        let is_only_replica = replicas == [own] && others.is_empty();
+        if !is_only_replica && conditions::needs_only_replica(cx, namespace.mode, write.options) {
+            return refuse(cx, target, conditions::replica_unavailable());
+        }
+        if is_only_replica && fallbacks.is_empty() {
             cx.write(target, deadline, &write);
             return Ok(());
         }

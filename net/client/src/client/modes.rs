@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use annulus_model::Instant;
-use annulus_wire::fields::Condition;
-use annulus_wire::hello::Mode;
+use annulus_wire::fields::{Condition, OperationFlags};
+use annulus_wire::hello::{FEATURE_STALE_CONDITIONS, Mode};
 
 use super::types::{Error, Result};
 use super::{Client, Namespace, warn};
@@ -23,6 +23,15 @@ impl Namespace {
     /// Turns off the warning that conditions are not exact, for this handle and its clones.
     pub fn allow_inexact_conditions(&self) {
         self.identity.has_warned.store(true, Ordering::Relaxed);
+    }
+
+    /// The flags of a restore's or an import's conditional writes, which must work in every mode.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn loader_flags(&self) -> OperationFlags {
+        let features = self.client.welcome().map_or(0, |welcome| welcome.features);
+        let is_needed = features & FEATURE_STALE_CONDITIONS != 0;
+        OperationFlags::default().with_if(is_needed, OperationFlags::STALE_OK)
     }
 
     /// `client` must be [local](Client::local).

@@ -378,6 +378,7 @@ impl Pool {
             | FEATURE_WATCH
             | FEATURE_SHARES
             | FEATURE_COORDINATION
+            | annulus_wire::hello::FEATURE_STALE_CONDITIONS
             | FEATURE_IPS
             | FEATURE_READS;
         Hello { features, name: &self.options.name, cluster: self.cluster(), ..Hello::default() }

@@ -42,7 +42,7 @@ impl Gossip {
             | MetadataChange::Supersede { .. }
             | MetadataChange::Bootstrap(_)
             | MetadataChange::Topology(_)
-            | MetadataChange::Truncate(_)
+            | MetadataChange::Truncate(..)
             | MetadataChange::Flush(_)
             | MetadataChange::Grant(_)
             | MetadataChange::Revoke(_)

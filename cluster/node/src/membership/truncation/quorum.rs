@@ -25,7 +25,7 @@ use crate::metadata::upgrade::Feature;
 pub(crate) fn truncated_names<'c>(change: &'c MetadataChange, schema: &Schema) -> Option<&'c str> {
     match change {
         _ if !schema.has(Feature::Truncation) => None,
-        MetadataChange::Truncate(names) | MetadataChange::Flush(names) => Some(names),
+        MetadataChange::Truncate(names, _) | MetadataChange::Flush(names) => Some(names),
         _ => None,
     }
 }

@@ -50,6 +50,11 @@ impl Level {
         }
     }
 
+    /// Whether it requires a majority of `n` replicas, wherever they are.
+    pub(super) fn is_majority_of(self, n: u8) -> bool {
+        self != Level::Local && self.of(n) >= majority(n)
+    }
+
     pub(super) fn to_u8(self) -> u8 {
         match self {
             Level::Count(count) => count,

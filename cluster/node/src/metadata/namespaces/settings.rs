@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use annulus_cluster::Copies;
+use annulus_cluster::coordinator::quorum::overlaps;
 use annulus_engine::model::NamespaceId;
 use annulus_engine::model::limits::TTL_MS_MAX;
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,19 @@ pub enum Mode {
     Siblings = 2,
     /// Each key behaves like a single copy, so conditions are exact.
     Linearizable = 3,
+}
+
+impl Mode {
+    /// The value of `--mode`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Mode::Lww => "lww",
+            Mode::Siblings => "siblings",
+            Mode::Linearizable => "linearizable",
+        }
+    }
 }
 
 /// Preference when replicas cannot reach each other.
@@ -116,6 +130,7 @@ pub struct Settings {
     pub dc: Option<BTreeMap<String, u8>>,
 }
 
+/// A namespace with the default settings.
 pub(super) fn fresh(id: NamespaceId, name: &str) -> Namespace {
     Namespace {
         id,
@@ -123,12 +138,57 @@ pub(super) fn fresh(id: NamespaceId, name: &str) -> Namespace {
         n: 3,
         w: Level::Quorum,
         r: Level::Quorum,
-        mode: Mode::Lww,
-        availability: Availability::Ap,
+        mode: Mode::Linearizable,
+        availability: Availability::Cp,
         compression: Compression::Lz4,
         ttl_ms: 0,
         dc: BTreeMap::new(),
     }
+}
+
+/// Applies the settings of a new namespace. Without a mode, it is linearizable unless a setting requires `lww`.
+pub(super) fn created(namespace: Namespace, settings: &Settings) -> Result<Namespace, Refusal> {
+    let mut namespace = with_settings(namespace, settings);
+    if settings.mode.is_none() && lww_option(settings, namespace.n).is_some() {
+        namespace.mode = Mode::Lww;
+    }
+    check(&namespace).map(|()| namespace)
+}
+
+/// Refuses to choose the mode of a namespace in several data centres.
+pub(super) fn check_mode_is_given(settings: &Settings) -> Result<(), Refusal> {
+    if settings.mode.is_some() || settings.dc.as_ref().is_none_or(|dc| dc.len() <= 1) {
+        return Ok(());
+    }
+    Err(Refusal::Invalid(
+        "a namespace in several data centres requires --mode: with `--mode linearizable`, requests are exact but wait \
+         for a majority of all replicas; with `--mode lww --w local --r local`, they wait only for their own data \
+         centre but can miss the writes of another"
+            .to_owned(),
+    ))
+}
+
+/// The first of these settings that lets a request succeed without a majority of `n` replicas.
+fn lww_option(settings: &Settings, n: u8) -> Option<String> {
+    let levels = [("w", settings.w), ("r", settings.r)].into_iter().find_map(|(option, level)| {
+        level.filter(|it| !it.is_majority_of(n)).map(|it| format!("--{option} {it}"))
+    });
+    let is_ap = settings.availability == Some(Availability::Ap);
+    levels.or_else(|| is_ap.then(|| "--availability ap".to_owned()))
+}
+
+/// The namespace in another mode, without the settings that this mode does not support.
+pub(super) fn converted(mut namespace: Namespace, mode: Mode) -> Namespace {
+    namespace.mode = mode;
+    if mode == Mode::Linearizable {
+        namespace.availability = Availability::Cp;
+        for level in [&mut namespace.w, &mut namespace.r] {
+            if !level.is_majority_of(namespace.n) {
+                *level = Level::Quorum;
+            }
+        }
+    }
+    namespace
 }
 
 pub(super) fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
@@ -142,18 +202,45 @@ pub(super) fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
     )))
 }
 
-/// Applies settings to a namespace, if the result is valid.
-pub(super) fn changed(mut namespace: Namespace, settings: &Settings) -> Result<Namespace, Refusal> {
+/// Applies settings to an existing namespace, if they take effect and weaken no other setting.
+pub(super) fn changed(old: &Namespace, settings: &Settings) -> Result<Namespace, Refusal> {
+    let (new, name) = (with_settings(old.clone(), settings), &old.name);
+    let conversion = |mode: Mode| {
+        format!(
+            "export the keys, run `annulus ns truncate {name} --mode {}`, and import them",
+            mode.name()
+        )
+    };
+    if new.mode != old.mode {
+        return Err(Refusal::Invalid(format!(
+            "cannot change the mode of `{name}` and keep its keys; {}",
+            conversion(new.mode)
+        )));
+    }
+    if old.mode == Mode::Linearizable
+        && let Some(option) = lww_option(settings, new.n)
+    {
+        return Err(Refusal::Invalid(format!(
+            "cannot set `{option}`: `{name}` is linearizable, so every request requires a majority. To change the \
+             mode, {}",
+            conversion(Mode::Lww)
+        )));
+    }
+    check(&new)?;
+    let overlaps = |it: &Namespace| overlaps(it.n, it.w.of(it.n), it.r.of(it.n));
+    let keeps_levels = settings.w.is_none() && settings.r.is_none();
+    if old.mode != Mode::Linearizable && keeps_levels && overlaps(old) && !overlaps(&new) {
+        return Err(Refusal::Invalid(format!(
+            "cannot give `{name}` {} replicas with `--w {} --r {}`: reads could then miss acknowledged writes. Set \
+             --w and --r in the same command, for example to `quorum`",
+            new.n, new.w, new.r
+        )));
+    }
+    Ok(new)
+}
+
+fn with_settings(mut namespace: Namespace, settings: &Settings) -> Namespace {
     if let Some(dc) = &settings.dc {
-        let is_new = dc.len() > 1 && namespace.dc.len() <= 1;
-        if is_new && settings.mode.unwrap_or(namespace.mode) != Mode::Linearizable {
-            // The default level does not wait for other data centres.
-            for level in [&mut namespace.w, &mut namespace.r] {
-                if *level == Level::Quorum {
-                    *level = Level::Local;
-                }
-            }
-        }
         namespace.dc.clone_from(dc);
         // The number of replicas is the sum over the data centres, unless it is set too.
         if !dc.is_empty() && settings.n.is_none() {
@@ -168,8 +255,7 @@ pub(super) fn changed(mut namespace: Namespace, settings: &Settings) -> Result<N
     namespace.availability = settings.availability.unwrap_or(namespace.availability);
     namespace.compression = settings.compression.unwrap_or(namespace.compression);
     namespace.ttl_ms = settings.ttl_ms.unwrap_or(namespace.ttl_ms);
-    check(&namespace)?;
-    Ok(namespace)
+    namespace
 }
 
 /// Returns the first rule that a namespace breaks. Also used to check files.

@@ -104,12 +104,13 @@ fn invalid_settings_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn equal_replication_shares_a_group_and_defaults_to_local() {
+fn equal_replication_shares_a_group() {
     let mut schema = Schema::new(Compression::None);
     let dc = |copies: [(&str, u8); 2]| Some(copies.map(|(dc, n)| (dc.to_owned(), n)).into());
-    let both = Settings { dc: dc([("a", 3), ("b", 2)]), ..Settings::default() };
+    let both =
+        Settings { dc: dc([("a", 3), ("b", 2)]), mode: Some(Mode::Lww), ..Settings::default() };
     let each = Settings { w: Some(Level::Each), ..both.clone() };
-    let other = Settings { dc: dc([("a", 2), ("b", 3)]), ..Settings::default() };
+    let other = Settings { dc: dc([("a", 2), ("b", 3)]), ..both.clone() };
     for (name, settings) in [("both", &both), ("each", &each), ("other", &other)] {
         schema.create(name, settings, Compression::None).unwrap();
     }
@@ -117,10 +118,89 @@ fn equal_replication_shares_a_group_and_defaults_to_local() {
         let it = schema.by_name(name).unwrap();
         (it.n, it.w, it.r, it.id.placement_group().index())
     };
-    assert_eq!(info("both"), (5, Level::Local, Level::Local, 1));
-    assert_eq!(info("each"), (5, Level::Each, Level::Local, 1));
-    assert_eq!(info("other"), (5, Level::Local, Level::Local, 2));
+    assert_eq!(info("both"), (5, Level::Quorum, Level::Quorum, 1));
+    assert_eq!(info("each"), (5, Level::Each, Level::Quorum, 1));
+    assert_eq!(info("other"), (5, Level::Quorum, Level::Quorum, 2));
     assert_eq!(info("default"), (3, Level::Quorum, Level::Quorum, 0));
+}
+
+fn settings(json: &str) -> Settings {
+    serde_json::from_str(json).unwrap()
+}
+
+#[test]
+fn new_namespace_is_linearizable_unless_a_setting_requires_lww() {
+    use {Availability::*, Mode::*};
+    let created = |json| {
+        let mut schema = Schema::of_new_cluster(Compression::None);
+        let id = schema.create("a", &settings(json), Compression::None)?;
+        Ok::<_, Refusal>(schema.get(id).map(|it| (it.mode, it.availability)).unwrap())
+    };
+    for (json, expected) in [
+        ("{}", (Linearizable, Cp)),
+        (r#"{"w":"all","r":"2"}"#, (Linearizable, Cp)),
+        (r#"{"n":1,"w":"one","availability":"cp"}"#, (Linearizable, Cp)),
+        (r#"{"dc":{"a":3}}"#, (Linearizable, Cp)),
+        (r#"{"w":"one"}"#, (Lww, Cp)),
+        (r#"{"n":5,"r":"2"}"#, (Lww, Cp)),
+        (r#"{"r":"local"}"#, (Lww, Cp)),
+        (r#"{"availability":"ap"}"#, (Lww, Ap)),
+        (r#"{"mode":"lww"}"#, (Lww, Cp)),
+        (r#"{"mode":"siblings"}"#, (Siblings, Cp)),
+    ] {
+        assert_eq!(created(json), Ok(expected), "{json}");
+    }
+    assert!(created(r#"{"dc":{"a":3,"b":3}}"#).unwrap_err().to_string().contains("--mode"));
+    assert!(created(r#"{"mode":"linearizable","availability":"ap"}"#).is_err());
+}
+
+#[test]
+fn change_of_one_setting_weakens_no_other() {
+    let mut schema = Schema::new(Compression::None);
+    schema.set("default", &settings(r#"{"dc":{"a":2,"b":2}}"#)).unwrap();
+    assert_eq!(schema.by_name("default").map(|it| [it.w, it.r]), Some([Level::Quorum; 2]));
+
+    let mut schema = Schema::new(Compression::None);
+    schema.set("default", &settings(r#"{"w":"2","r":"2"}"#)).unwrap();
+    for json in [r#"{"n":4}"#, r#"{"dc":{"a":3,"b":3}}"#] {
+        assert!(schema.set("default", &settings(json)).is_err(), "{json}");
+    }
+    schema.set("default", &settings(r#"{"n":5,"w":"2"}"#)).unwrap();
+
+    // A linearizable namespace would ignore these.
+    let mut schema = Schema::of_new_cluster(Compression::None);
+    for json in [r#"{"w":"one"}"#, r#"{"r":"local"}"#, r#"{"availability":"ap"}"#] {
+        let refusal = schema.set("default", &settings(json)).unwrap_err().to_string();
+        assert!(refusal.contains("ns truncate default --mode lww"), "{refusal}");
+    }
+}
+
+#[test]
+fn conversion_replaces_every_id_but_that_of_default() {
+    let mut schema = Schema::new(Compression::None);
+    schema.raise(Feature::Conversions.level() - 1);
+    assert!(schema.truncate_to("default", Some(Mode::Linearizable)).is_err());
+    schema.raise(Feature::Conversions.level());
+    schema.set("default", &settings(r#"{"w":"one","r":"all","ttl_ms":9}"#)).unwrap();
+    schema.create("chat", &settings(r#"{"mode":"lww"}"#), Compression::None).unwrap();
+    enable_items(&mut schema, "chat").unwrap();
+    schema.truncate("default,chat").unwrap();
+    let before = schema.clone();
+    schema.truncate_to("default,chat", Some(Mode::Linearizable)).unwrap();
+    for old in before.iter() {
+        let new = schema.by_name(&old.name).unwrap();
+        assert!(new.id > old.id && new.id.has_items() == old.id.has_items());
+        assert!(schema.first_id(new.id) == new.id && schema.resolve(old.id).is_none());
+    }
+    for _ in 0..2 {
+        let default = schema.resolve(NamespaceId(0)).unwrap();
+        let expected = r#"{"n":3,"w":"quorum","r":"all","mode":"linearizable","availability":"cp",
+            "compression":"none","ttl_ms":9,"dc":{}}"#;
+        assert_eq!(default.settings(), settings(expected));
+        assert!(schema.is_converted_default(default) && schema.is_dropped(NamespaceId(0)));
+        assert_eq!(decode(&schema.encode()).unwrap(), schema);
+        schema.truncate_to("default", Some(Mode::Linearizable)).unwrap();
+    }
 }
 
 #[test]

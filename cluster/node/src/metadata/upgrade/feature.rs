@@ -130,4 +130,6 @@ features! {
     LinearizableItems = 7,
     /// Nodes refuse conditions that they cannot make exact.
     ExactConditions = 7,
+    /// A truncation may change the mode of a namespace.
+    Conversions = 7,
 }

@@ -23,6 +23,7 @@ use annulus_redis::table::{COMMANDS, Verb};
 
 use crate::context::Context;
 use crate::redis::changes::key_command::KeyCommand;
+use crate::redis::changes::operation::plain_set;
 use crate::redis::changes::watch;
 use crate::redis::input;
 
@@ -144,6 +145,29 @@ impl Change {
             self.commands[..],
             [(KeyCommand::Plain(Verb::Set | Verb::Setnx | Verb::Del | Verb::Unlink), _)]
         ) && self.watched.is_none()
+    }
+
+    /// Whether the value that it writes depends on the key's old value. Its reply, such as the count of DEL, may.
+    pub(crate) fn needs_condition(&self, moment: ReplyContext) -> bool {
+        let first_write = self.commands.iter().find(|(command, _)| command.writes());
+        let overwrites = |(command, arguments): &(KeyCommand, OwnedArguments)| {
+            let arguments = arguments.as_ref();
+            let fits = |at: usize| arguments.get(at).len() <= moment.size_max;
+            match command {
+                KeyCommand::Plain(Verb::Del | Verb::Unlink) => true,
+                KeyCommand::Plain(Verb::Mset) => {
+                    !arguments.len().is_multiple_of(2) && fits(arguments.len() - 1)
+                }
+                KeyCommand::Plain(verb) => plain_set(*verb, arguments, moment.now_ms)
+                    .is_some_and(|(options, at)| !options.if_absent && fits(at)),
+                KeyCommand::Restore => {
+                    self.commands.len() == 1
+                        && arguments.from(4).iter().any(|it| it.eq_ignore_ascii_case(b"replace"))
+                }
+                _ => false,
+            }
+        };
+        self.watched.is_some() || first_write.is_some_and(|it| !self.is_blind && !overwrites(it))
     }
 
     /// A change without commands.

@@ -22,7 +22,9 @@ use crate::context::pause::WAS_PAUSED;
 use crate::delivery::answer::Answer;
 use crate::metadata::namespaces::Mode;
 use crate::metadata::upgrade::Feature;
+use crate::redis::changes::change::{Change, ReplyContext};
 use crate::redis::changes::ttl;
+use crate::requests::conditions::{self, ModeRefusal};
 
 /// The message for a response that does not fit its request.
 pub(crate) const UNEXPECTED: &str = "unexpected response from another shard or node";
@@ -46,12 +48,14 @@ impl Write {
         token: Token,
         key: &'a [u8],
         once: Option<OnceId>,
+        flags: OperationFlags,
     ) -> Operation<'a> {
         // The largest values leave no room for a longer header.
         let once = once.filter(|_| {
             self.value.as_ref().map_or(0, Vec::len) + HEAD_SIZE_MAX <= VALUE_SIZE_CEILING
         });
-        let options = WriteOptions { condition: self.condition, once, ..WriteOptions::default() };
+        let options =
+            WriteOptions { condition: self.condition, once, flags, ..WriteOptions::default() };
         let ttl = ttl::of_put(self.expiry_ms, self.ttl_ms);
         match &self.value {
             Some(value) => {
@@ -107,6 +111,21 @@ pub(crate) fn idempotency_key<D: Disk, R: Runtime>(
 pub(crate) fn is_exact<D: Disk, R: Runtime>(cx: &Context<D, R>, namespace: NamespaceId) -> bool {
     cx.network.topology.is_alone()
         || cx.schema.resolve(namespace).is_some_and(|it| it.mode == Mode::Linearizable)
+}
+
+/// Fails if a change needs a condition that its database refuses. A script is refused only when it writes.
+#[inline]
+pub(crate) fn check_condition<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    change: &Change,
+) -> Result<(), ModeRefusal> {
+    if is_exact(cx, change.namespace)
+        || change.has_script()
+        || !change.needs_condition(ReplyContext::of(cx))
+    {
+        return Ok(());
+    }
+    conditions::check_exact(cx, change.namespace)
 }
 
 /// What a response is for.

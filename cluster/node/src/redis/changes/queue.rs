@@ -639,7 +639,12 @@ impl Queue {
         };
         let mut started = StartedTtl::default();
         let default_ttl_ms = requests.cx.schema.resolve(namespace).map_or(0, |it| it.ttl_ms);
-        let (count_max, mut count) = (self.batch(count_max).count(), 0);
+        // Changes whose condition the database may refuse do not share a write with the others.
+        let may_refuse = schema.has(Feature::ExactConditions) && !is_exact(requests.cx, namespace);
+        let is_stale_ok = |it: &Queued| may_refuse && !it.change.needs_condition(moment);
+        let stale_ok = is_stale_ok(&self.changes[0]);
+        let alike = self.batch(count_max).take_while(|it| is_stale_ok(it) == stale_ok);
+        let (count_max, mut count) = (alike.count(), 0);
         let (mut reply_bytes, mut work_bytes) = (0, 0);
         for Queued { change, reply, origin, .. } in self.changes.iter_mut().take(count_max) {
             if count > 0 && script::must_yield() && change.has_script() {
@@ -694,7 +699,9 @@ impl Queue {
         }
         let writer = std::mem::replace(&mut self.writer, InternalWriter::Queue);
         let once = idempotency_key(requests.cx, namespace, writer);
-        let operation = write.operation(namespace, token, &self.changes[0].change.key, once);
+        let flags = OperationFlags::default()
+            .with_if(stale_ok && condition != Condition::Always, OperationFlags::STALE_OK);
+        let operation = write.operation(namespace, token, &self.changes[0].change.key, once, flags);
         self.outcome = self.begin(requests, count, &operation);
         self.in_flight = Some(InFlight::Write { count, write });
         Batch::Writing

@@ -174,7 +174,7 @@ impl Transfer {
             | Stage::RestoreTarget(write, _) => {
                 assert_ne!(self.from, self.to, "deleting the old key must not delete the new one");
                 let once = idempotency_key(cx, namespace, InternalWriter::Single { fence: 0 });
-                write.operation(namespace, token, key, once)
+                write.operation(namespace, token, key, once, OperationFlags::default())
             }
         })
     }

@@ -310,6 +310,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Ok(None) => return Begun::Later,
             Err(what) => return refuse(session, out, &what.to_string()),
         };
+        if let Err(what) = self.check_exact(namespace) {
+            return refuse(session, out, &what.to_string());
+        }
         if let Some(outcome) = quota::check_watch(self, session, out) {
             return outcome;
         }

@@ -25,6 +25,7 @@ use crate::redis::connection::step::Step;
 use crate::redis::error::CommandError;
 use crate::redis::walk::{Kind, OUTDATED_MAP, Walk};
 use crate::redis::{Begun, RedisHandler, cluster, refuse};
+use crate::requests::conditions;
 
 /// The namespaces of all databases. One that keeps siblings cannot be a database: its writes are not final.
 pub(crate) fn databases(schema: &Schema) -> [Option<NamespaceId>; DATABASES as usize] {
@@ -45,6 +46,11 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             return None;
         }
         self.connections.databases[usize::from(database)]
+    }
+
+    /// Fails if the database refuses conditions.
+    pub(crate) fn check_exact(&self, namespace: NamespaceId) -> Result<(), CommandError> {
+        conditions::check_exact(self.cx, namespace).map_err(|it| CommandError::Inexact(it.message))
     }
 
     /// The reply to `WAIT`: how many nodes, besides one, have every acknowledged write of every database.
@@ -188,6 +194,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 Err(what) => return refuse(session, out, what),
             },
             Verb::Rename | Verb::Renamenx | Verb::Copy => {
+                if let Err(what) = self.check_exact(namespace) {
+                    return refuse(session, out, &what.to_string());
+                }
                 match Transfer::new(command.verb, arguments, session.client.database) {
                     Ok(transfer) => Step::Transfer(Box::new(transfer)),
                     Err(what) => return refuse(session, out, what),

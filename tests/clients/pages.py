@@ -1,8 +1,8 @@
 """Runs the Python and JavaScript examples of manual pages and checks their output.
 
-Usage: pages.py ANNULUS PAGE...
+Usage: pages.py ANNULUS PAGE[,PAGE...]...
 
-Each page gets a new node with the namespaces that the page creates, and each code block runs as a separate program.
+Each argument gets a new node with the namespaces that its pages create, and each code block runs as a separate program.
 A Python example states its output in a comment after each `print`. For an example without such comments, the
 preceding text must contain "prints `OUTPUT`".
 """
@@ -42,26 +42,27 @@ def stated_output(program, preceding_text):
     return comments or re.findall(r"prints `([^`]*)`", preceding_text)[-1:]
 
 
-def check_page(annulus, path):
+def check_page(annulus, addresses, path):
     page = Path(path).read_text(encoding="utf-8")
     blocks = list(re.finditer(r"^```(python|js)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL))
     assert blocks, f"{path} contains no examples"
-    with start_node(annulus) as addresses:
-        for line in re.findall(r"^annulus (ns create .*)$", page, re.MULTILINE):
-            command = [annulus, *shlex.split(line, comments=True), "--addr", addresses["client"]]
-            subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-        ports = {"7301": addresses["client"].split(":")[1], "6379": addresses["redis"].split(":")[1]}
-        for number, block in enumerate(blocks, 1):
-            language, program = block.groups()
-            name = f"example {number} of {Path(path).name}"
-            expected = stated_output(program, page[: block.start()])
-            assert expected, f"{name} states no output"
-            program = re.sub(r"\b(7301|6379)\b", lambda port: ports[port[0]], program)
-            printed = subprocess.check_output([*INTERPRETERS[language], program], text=True, timeout=20)
-            assert printed.splitlines() == expected, f"{name} printed {printed!r} instead of {expected}"
-            print("ok", name)
+    for line in re.findall(r"^annulus (ns create .*)$", page, re.MULTILINE):
+        command = [annulus, *shlex.split(line, comments=True), "--addr", addresses["client"]]
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+    ports = {"7301": addresses["client"].split(":")[1], "6379": addresses["redis"].split(":")[1]}
+    for number, block in enumerate(blocks, 1):
+        language, program = block.groups()
+        name = f"example {number} of {Path(path).name}"
+        expected = stated_output(program, page[: block.start()])
+        assert expected, f"{name} states no output"
+        program = re.sub(r"\b(7301|6379)\b", lambda port: ports[port[0]], program)
+        printed = subprocess.check_output([*INTERPRETERS[language], program], text=True, timeout=20)
+        assert printed.splitlines() == expected, f"{name} printed {printed!r} instead of {expected}"
+        print("ok", name)
 
 
 if __name__ == "__main__":
-    for page_path in sys.argv[2:]:
-        check_page(sys.argv[1], page_path)
+    for page_paths in sys.argv[2:]:
+        with start_node(sys.argv[1]) as node_addresses:
+            for page_path in page_paths.split(","):
+                check_page(sys.argv[1], node_addresses, page_path)

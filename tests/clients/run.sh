@@ -237,8 +237,8 @@ suite_pages() {
     use_wheel "$here/requirements-redis.txt"
     use_npm_packages
     timeout 300 python "$here/pages.py" "$annulus" \
-        "$root"/docs/using/{python,redis,redis-scripts,data-modelling,change-feed}.md "$root/docs/get-started.md" \
-        "$root/net/python/README.md"
+        "$root"/docs/using/{python,redis,redis-scripts,data-modelling,change-feed}.md \
+        "$root/README.md,$root/docs/get-started.md" "$root/net/python/README.md"
 }
 
 stop_jobs() {

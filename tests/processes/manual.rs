@@ -42,14 +42,19 @@ fn readme_quick_start_runs() {
     run(&["start 1", "exec >printed", &quick_start, "grep -q hello printed"]);
 }
 
-/// `tests/clients/pages.py` runs the page's Python program.
+/// Continues with the data directory of the README. `tests/clients/pages.py` runs the Python programs of both pages.
 #[test]
 #[ignore = "needs root"]
 fn get_started_runs() {
-    let [_install, one_node, condition, three_nodes, kill, restart, add, stop] =
+    let [_build, _install, quick_start] = blocks("README.md");
+    let [_install, one_node, condition, three_nodes, kill, restart, add, sloppy_quorum, stop] =
         blocks("docs/get-started.md");
     run(&[
         "export ANNULUS_PARTITION_BITS=7",
+        "annulus serve & node=$!",
+        "wait_for_node 1",
+        &quick_start,
+        "kill $node; wait $node",
         "exec >printed",
         &one_node,
         &condition,
@@ -57,9 +62,10 @@ fn get_started_runs() {
         &kill,
         &restart,
         &add,
-        "test $(annulus get oar --r all --addr 127.0.0.1:7431) = spare",
+        "test $(annulus get oar --addr 127.0.0.1:7431) = spare",
+        &sloppy_quorum,
         &stop,
-        "for text in hello session:7 'is taken' afloat spare; do grep -q \"$text\" printed; done",
+        "for text in hello session:7 'is taken' afloat spare liked; do grep -q \"$text\" printed; done",
         "annulus serve &",
         "wait_for_node 1",
         "test $(annulus get 12A --ns seats) = Ada",

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_cluster::linearizable::Head;
-use annulus_cluster::linearizable::value::{PLAIN_HEADER, head_size};
+use annulus_cluster::linearizable::value::head_size;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::items::GroupSize;
 use annulus_engine::model::{Kind, NamespaceId, RecordRef, WallMicros};
@@ -103,12 +103,9 @@ impl CountingRules {
         };
         if is_live {
             tally.keys += weight;
-            // Remembered writes are not the user's data.
+            // The header is not the user's data.
             let (expiry_ms, extra_size) = match self.registers.contains(&record.namespace) {
-                true => (
-                    Head::of(record).expiry_ms,
-                    head_size(record).saturating_sub(PLAIN_HEADER.len()),
-                ),
+                true => (Head::of(record).expiry_ms, head_size(record)),
                 false => (record.expiry_ms, 0),
             };
             tally.live_bytes +=

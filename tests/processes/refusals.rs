@@ -5,12 +5,13 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use annulus_net::client::{BlockingNamespace, Error, WriteOptions};
 use annulus_net::wire::Status;
 
 use crate::support::nodes::free_ports;
-use crate::support::server::{CommandOutput, Setup, annulus, scratch};
+use crate::support::server::{CommandOutput, Setup, annulus, eventually, scratch};
 
 const KEYS: u64 = 3_000;
 
@@ -304,7 +305,16 @@ fn damaged_block_is_unknown_and_the_rest_is_served() {
         }
     }
     assert!((1..200).contains(&unknown), "{unknown} unknown");
-    // A new write of an unknown key makes it known.
+    let is_unknown = |number: &u64| keys.get(&number.to_le_bytes()).is_err();
+    let refused = keys.put(&(0..2 * KEYS).find(is_unknown).unwrap().to_le_bytes(), b"new");
+    let Err(Error::Refused { status: Status::CORRUPT, message, .. }) = &refused else {
+        panic!("{refused:?}")
+    };
+    assert!(message.contains("annulus recover --force"), "{message}");
+    eventually("the loss is accepted", Duration::from_secs(120), || {
+        server.cli(&["recover", "--force", "--yes"]).code == 0
+            && (0..2 * KEYS).find(is_unknown).is_none()
+    });
     fill(&keys, 0..2 * KEYS);
     check(&keys, 0..2 * KEYS);
 }

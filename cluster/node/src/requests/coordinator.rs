@@ -132,6 +132,8 @@ fn turn_away<D: Disk, R: Runtime>(
     Ok(())
 }
 
+const DAMAGED: &str = "the key lies in damaged data, and no other node has a copy; restore a backup, or accept the \
+    loss with `annulus recover --force`";
 const ISOLATED: &str = "this node receives nothing from the other nodes; use another node";
 
 /// Whether the reply of one replica is too little for a request.
@@ -146,7 +148,7 @@ fn needs_peer<D: Disk, R: Runtime>(cx: &Context<D, R>, placed: &PlacedRequest<'_
 
 fn no_replica(mode: Mode) -> Failure<'static> {
     let what = match mode {
-        Mode::Linearizable => "no up-to-date replica of the key is reachable",
+        Mode::Linearizable => "no up-to-date replica of the key is reachable; see `annulus status`",
         Mode::Lww | Mode::Siblings => "no replica of the key can accept writes now; retry",
     };
     Failure::new(Status::UNAVAILABLE, what).retry_after(100)
@@ -349,6 +351,11 @@ impl Replication {
         let is_fit = obstacle.is_none() && self.has_data_for(cx, request, namespace, partition);
         match routing::plan_request(cx, placed, is_fit) {
             Err(failure) => cx.refuse(target, failure),
+            Ok(Plan::Unavailable)
+                if topology.is_alone() && cx.store.is_unknown(request.token()) =>
+            {
+                cx.refuse(target, Failure::new(Status::CORRUPT, DAMAGED))
+            }
             Ok(Plan::Unavailable) => {
                 cx.refuse(target, obstacle.map_or(no_replica(namespace.mode), Obstacle::failure))
             }

@@ -143,8 +143,9 @@ pub(super) fn answer<D: Disk, R: Runtime>(
             }
             let when = if is_late { " in time" } else { "" };
             let what = format!(
-                "too few replicas of the key could vote{when} ({answered} replied); a majority must be complete \
-                 and have working disks and agreeing clocks, so this attempt has changed nothing"
+                "too few replicas of the key could vote{when} ({answered} replied), so this attempt has changed \
+                 nothing; a majority must be up and complete, with working disks and agreeing clocks, and \
+                 `annulus status` shows which nodes are not"
             );
             let failure = Failure::new(Status::UNAVAILABLE, &what);
             clients.answer(cx, origin, &Answer::Failure(failure));

@@ -59,7 +59,12 @@ fn single_node_keeps_deletes_and_refuses_foreign_cursors() {
     assert_refused(&server, "ns create other --mode siblings --changes 1h", 2, "siblings");
     assert_refused(&server, "ns set default --changes 1s", 2, "expected 10s");
     run(&server, "ns create orders --changes 24h --max-requests-per-second 100000");
-    assert_refused(&server, "ns set orders --mode siblings", 2, "the mode of a namespace is fixed");
+    assert_refused(
+        &server,
+        "ns set orders --mode siblings",
+        2,
+        "ns truncate orders --mode siblings",
+    );
     let orders = server.client().namespace("orders").unwrap();
     for key in 0..40 {
         // Together they need several pages on each shard.

@@ -44,7 +44,9 @@ fn add_prints_the_sum_or_changes_nothing() {
     assert_eq!(add(&["n", "-5", "--json"]).expect_code(0).json()["value"], -4);
     let read = server.cli(&["get", "n", "--ns", "exact", "--json"]).expect_code(0).json();
     assert!(read["values"][0]["expires_at"].is_string(), "{read}");
-    assert!(server.cli(&["add", "n"]).expect_code(4).stderr.contains("--mode linearizable"));
+    let _ = server.cli(&["ns", "create", "cache", "--mode", "lww"]).expect_code(0);
+    let refused = server.cli(&["add", "n", "--ns", "cache"]).expect_code(4);
+    assert!(refused.stderr.contains("requires a linearizable namespace"), "{refused:?}");
 }
 
 #[test]

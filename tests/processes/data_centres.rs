@@ -12,7 +12,7 @@ use annulus_net::wire::Level;
 
 use crate::support::nodes::Nodes;
 use crate::support::schedule;
-use crate::support::server::{eventually, scratch};
+use crate::support::server::{eventually, make_default_sloppy, scratch};
 
 /// Round trip between the data centres.
 const ROUND_TRIP: Duration = Duration::from_millis(40);
@@ -126,6 +126,8 @@ fn added_data_centre_receives_all_records_under_load() {
     let dir = scratch();
     let dev = ["--dcs", "2", "--wan-delay", "5ms"];
     let nodes = Nodes::start_with(&dir.path().join("dev"), 6, &dev, &["--partition-bits=7"]);
+    make_default_sloppy(|arguments| nodes.cli(1, arguments));
+    let _ = nodes.cli(1, &["ns", "set", "default", "--w", "local", "--r", "local"]).expect_code(0);
     let place = |copies| {
         let _ = nodes.cli(1, &["ns", "set", "default", "--dc", copies]).expect_code(0);
     };

@@ -3,7 +3,9 @@
 use std::process::{Command, Stdio};
 
 use crate::support::nodes::{Nodes, free_ports};
-use crate::support::server::{LONG_TIMEOUT, Server, Setup, annulus, binary, scratch};
+use crate::support::server::{
+    LONG_TIMEOUT, Server, Setup, annulus, binary, create_namespace, make_default_sloppy, scratch,
+};
 
 /// The output of a command in a terminal of 80 columns, without control sequences for the cursor.
 fn in_terminal(server: &Server, arguments: &str) -> String {
@@ -113,8 +115,12 @@ fn startup_reports_the_data_directory_and_whether_it_is_new() {
 fn loss_of_one_of_two_nodes_is_reported_with_a_remedy() {
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 2);
+    create_namespace(|| nodes.cli(1, &["ns", "create", "exact"]));
+    make_default_sloppy(|arguments| nodes.cli(1, arguments));
     let _ = nodes.cli(1, &["put", "k", "1"]).expect_code(0);
     let _ = nodes.stop(2);
+    let refused = nodes.cli(1, &["put", "k", "2", "--ns", "exact"]).expect_code(4);
+    assert!(refused.stderr.contains("`annulus status`"), "{refused:?}");
     // Either the retry budget or the timeout ends the call.
     let refused = nodes.cli(1, &["put", "k", "2"]).expect_code(4).stderr;
     assert_eq!(

@@ -19,7 +19,7 @@ use annulus_net::wire::{Condition, OperationFlags, Status, Ttl, Version, scan};
 
 use crate::support::raw::{self, Raw};
 use crate::support::schedule;
-use crate::support::server::{Setup, eventually, scratch};
+use crate::support::server::{Setup, eventually, make_default_sloppy, scratch};
 
 fn two_shards(dir: &tempfile::TempDir) -> Setup {
     Setup::new(dir.path().join("data")).with("shards", "2")
@@ -331,6 +331,8 @@ fn maximum_size_values_round_trip_from_memory_and_disk() {
         .with("memtable-size", "16MiB")
         .with("cache-size", "1MiB");
     let mut server = setup.start();
+    // A linearizable value needs room for its header.
+    make_default_sloppy(|arguments| server.cli(arguments));
     let sizes = [65_536, 65_537, 131_072, 300_000, 1 << 20, limit - 1, limit];
     // One value compresses well, the next does not.
     let value = |index: usize, size: usize| match index % 2 {
@@ -564,6 +566,7 @@ fn dropped_namespace_is_gone_and_recreated_one_is_empty() {
 fn trace_lists_the_steps_of_both_paths() {
     let dir = scratch();
     let server = two_shards(&dir).start();
+    make_default_sloppy(|arguments| server.cli(arguments));
     let keys = server.namespace();
     let write = WriteOptions { flags: OperationFlags::TRACE, ..WriteOptions::default() };
     let written = keys.put_with(b"t", b"v", &write).unwrap();

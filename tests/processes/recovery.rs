@@ -448,12 +448,11 @@ fn cluster_recovers_from_a_listed_node_that_never_starts() {
     let (setups, _, peers) = setups(dir.path(), 3);
     let listed = |setup: &Setup| setup.clone().with("join", &peers.join(","));
     let nodes = start_together(&setups[..2].iter().map(listed).collect::<Vec<_>>());
-    succeed(&nodes[0], &["put", "k", "v"]);
-    assert_eq!(succeed(&nodes[1], &["get", "k"]), "v");
+    // The third node may have the keys of an existing cluster.
+    let _ = nodes[1].cli(&["get", "k"]).expect_code(4);
     recover_as_advised(&nodes[1], "3 --force");
+    succeed(&nodes[0], &["put", "k", "v"]);
     assert!(succeed(&nodes[1], &["export"]).contains("\"k\""));
-    succeed(&nodes[0], &["ns", "create", "locks", "--mode", "linearizable"]);
-    succeed(&nodes[0], &["put", "k", "v", "--ns", "locks"]);
 }
 
 #[test]

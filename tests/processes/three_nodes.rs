@@ -20,7 +20,9 @@ use annulus_net::wire::slices::Head;
 use crate::support::nodes::{Nodes, free_ports};
 use crate::support::raw::Raw;
 use crate::support::schedule;
-use crate::support::server::{STOP_TIMEOUT, Server, Setup, StopOnDrop, eventually, scratch};
+use crate::support::server::{
+    STOP_TIMEOUT, Server, Setup, StopOnDrop, eventually, make_default_sloppy, scratch,
+};
 
 /// Time for nodes that can reach each other to agree.
 const AGREED: Duration = Duration::from_secs(60);
@@ -33,12 +35,13 @@ fn line(key: &str, value: &str) -> String {
 fn stopped_node_returns_and_catches_up() {
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 3);
+    make_default_sloppy(|arguments| nodes.cli(1, arguments));
     for key in ["stays", "goes", "changes"] {
         let _ = nodes.cli(1, &["put", key, "1"]).expect_code(0);
     }
     assert_eq!(nodes.cli(2, &["get", "stays", "--r", "all"]).expect_code(0).stdout, b"1");
     // The options of a namespace are known to all nodes.
-    let _ = nodes.cli(1, &["ns", "create", "bank", "--availability", "cp"]).expect_code(0);
+    let _ = nodes.cli(1, &["ns", "create", "bank", "--mode", "lww"]).expect_code(0);
     eventually("the others know the namespace", AGREED, || {
         [2, 3].iter().all(|node| nodes.cli(*node, &["put", "a", "1", "--ns", "bank"]).code == 0)
     });

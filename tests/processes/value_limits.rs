@@ -5,7 +5,7 @@ use std::time::Duration;
 use annulus_net::client::{ReadOptions, WriteOptions};
 use annulus_net::wire::fields::Level;
 
-use crate::support::server::{Setup, eventually, scratch};
+use crate::support::server::{Setup, eventually, make_default_sloppy, scratch};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -14,6 +14,7 @@ fn node_with_a_lower_limit_stores_and_returns_a_larger_value() {
     let dir = scratch();
     let setup = |name| Setup::new(dir.path().join(name)).with("partition-bits", "5");
     let high = setup("high").with("value-size-max", "10MiB").start();
+    make_default_sloppy(|arguments| high.cli(arguments));
     let (value, keys) = (vec![7; 10 << 20], high.namespace());
     let options = WriteOptions { timeout: Some(PATIENCE), ..WriteOptions::default() };
     eventually("the value is written", PATIENCE, || keys.put_with(b"k", &value, &options).is_ok());

@@ -71,7 +71,7 @@ fn commands_and_replies_keep_their_order() {
 fn new_database_is_linearizable_unless_configured_otherwise() {
     for (option, value, mode) in [
         ("durability", "sync", "linearizable"),
-        ("durability", "periodic", "lww"),
+        ("durability", "periodic", "linearizable"),
         ("redis-mode", "lww", "lww"),
     ] {
         let (dir, address) = (scratch(), format!("127.0.0.1:{}", free_ports(1, 1)));
@@ -82,18 +82,6 @@ fn new_database_is_linearizable_unless_configured_otherwise() {
         assert_eq!(listed["namespaces"][1]["mode"], mode, "{option} {value}");
         let found = server.cli(&["get", "k", "--ns", "redis-0"]).expect_code(0);
         assert_eq!(found.text().trim_end(), "vw");
-    }
-}
-
-#[test]
-fn database_that_is_created_without_a_mode_gets_a_warning() {
-    let dir = scratch();
-    let (server, _) = start(&dir);
-    for (line, is_warned) in [("redis-1", true), ("redis-2 --mode lww", false), ("redis-16", false)]
-    {
-        let words: Vec<&str> = ["ns", "create"].into_iter().chain(line.split(' ')).collect();
-        let created = server.cli(&words).expect_code(0);
-        assert_eq!(created.stderr.contains("--mode linearizable"), is_warned, "{created:?}");
     }
 }
 

@@ -152,9 +152,7 @@ fn command_gets_a_reply_if_its_database_cannot_be_created() {
     let mut shop = log_in(address, &add_user(&server, &admin, "shop --read * --write *"));
     let mut ann = log_in(address, &admin);
     ann.expect_replies("SELECT 1", "+OK");
-    for (client, advice) in
-        [(&mut shop, "`annulus ns create redis-0 --mode linearizable`"), (&mut ann, "`siblings`")]
-    {
+    for (client, advice) in [(&mut shop, "`annulus ns create redis-0`"), (&mut ann, "`siblings`")] {
         for line in ["GET k", "SET k v", "DBSIZE", "FLUSHDB"] {
             assert!(client.line(line).contains(advice), "{line}");
         }

@@ -666,6 +666,16 @@ pub(crate) fn eventually(what: &str, timeout: Duration, mut holds: impl FnMut() 
     }
 }
 
+/// Empties `default` and makes it `lww` and `ap`, for tests of consistency levels, hints and stale replicas.
+#[track_caller]
+pub(crate) fn make_default_sloppy(cli: impl Fn(&[&str]) -> CommandOutput) {
+    for command in
+        [["ns", "truncate", "default", "--mode=lww"], ["ns", "set", "default", "--availability=ap"]]
+    {
+        eventually("`default` is changed", 4 * START_TIMEOUT, || cli(&command).code == 0);
+    }
+}
+
 /// Repeats `ns create` until the namespace exists. In a new cluster, an attempt can fail and still take effect.
 #[track_caller]
 pub(crate) fn create_namespace(attempt: impl Fn() -> CommandOutput) {

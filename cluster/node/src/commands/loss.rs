@@ -131,7 +131,7 @@ mod tests {
         let map = ClusterMap::found(7, 1, 9, (1..=5).map(crate::metadata::test_node).collect());
         let mut schema = Schema::new(Compression::Lz4).founded(map);
         schema.raise(Feature::Losses.level());
-        let single = Settings { n: Some(1), ..Settings::default() };
+        let single = Settings { n: Some(1), ..Settings::sloppy() };
         schema.create("single", &single, Compression::Lz4).unwrap();
         let mut remove = |node| {
             let (before, mut map) = (schema.clone(), schema.map().unwrap().clone());

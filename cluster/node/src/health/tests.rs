@@ -78,7 +78,7 @@ impl Cluster {
 
 fn levels(w: Level, r: Level) -> Settings {
     let availability = Some(Availability::Cp);
-    Settings { w: Some(w), r: Some(r), availability, ..Settings::default() }
+    Settings { w: Some(w), r: Some(r), availability, ..Settings::sloppy() }
 }
 
 fn linearizable() -> Settings {
@@ -109,7 +109,7 @@ fn three_nodes_degrade_with_one_loss_and_are_unavailable_with_two() {
 #[test]
 fn namespace_state_follows_its_replication_and_levels() {
     let cluster = Cluster::new(3)
-        .with("one", Settings { n: Some(1), ..Settings::default() })
+        .with("one", Settings { n: Some(1), ..Settings::sloppy() })
         .with("all", levels(Level::All, Level::Count(1)))
         .with("cache", levels(Level::Count(1), Level::Count(1)))
         .down(&[3]);
@@ -161,7 +161,7 @@ fn full_disk_costs_writes_and_a_breakdown_also_reads() {
 fn cluster_that_has_shrunk_below_n_is_degraded() {
     let shrunk = |count| {
         let mut cluster =
-            Cluster::new(count).with("one", Settings { n: Some(1), ..Settings::default() });
+            Cluster::new(count).with("one", Settings { n: Some(1), ..Settings::sloppy() });
         assert_eq!(cluster.assess().health.state, Healthy);
         cluster
             .schema
@@ -260,7 +260,7 @@ fn stop_is_unsafe_exactly_if_it_would_cost_a_quorum() {
     assert_eq!(Cluster::new(5).down(&[5]).unstoppable(), [1, 2, 3, 4], "fallbacks do not count");
     assert_eq!(Cluster::new(3).faulty(3, Fault::DiskStalled).unstoppable(), [1, 2]);
     assert!(Cluster::new(3).faulty(3, Fault::DiskLow).unstoppable().is_empty());
-    let single = Cluster::new(3).with("one", Settings { n: Some(1), ..Settings::default() });
+    let single = Cluster::new(3).with("one", Settings { n: Some(1), ..Settings::sloppy() });
     assert_eq!(
         single.assess().stop_blockers[&NodeId(2)],
         "namespace `one` requires 1 of 1 replicas"

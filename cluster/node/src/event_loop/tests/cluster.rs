@@ -146,7 +146,7 @@ fn metadata_minority_blocks_namespace_changes_but_not_writes() {
 #[test]
 fn strict_write_is_refused_while_its_only_replica_is_down() {
     let mut cluster = Cluster::new(3);
-    let settings = Settings { n: Some(1), ..Settings::default() };
+    let settings = Settings { n: Some(1), ..Settings::sloppy() };
     let (status, reply) = cluster.create(1, "one", settings);
     assert_eq!(status, Status::OK);
     let one = u32::try_from(reply["id"].as_u64().unwrap()).unwrap();
@@ -446,7 +446,7 @@ fn schema_is_not_repeated_to_nodes_that_have_it() {
 #[test]
 fn ring_is_identical_on_all_nodes_and_lists_fallbacks() {
     let mut cluster = Cluster::new(5);
-    let (status, _) = cluster.create(1, "two", Settings { n: Some(2), ..Settings::default() });
+    let (status, _) = cluster.create(1, "two", Settings { n: Some(2), ..Settings::sloppy() });
     assert_eq!(status, Status::OK);
     for (ns, first, copies) in [(None, 0, 3), (Some("two".to_owned()), 64, 2)] {
         let partition = Some(first + 17);

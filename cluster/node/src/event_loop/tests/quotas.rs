@@ -76,7 +76,7 @@ fn delete(key: &[u8]) -> Operation<'_> {
 
 impl Tenant {
     fn new(quota: Quota) -> Tenant {
-        Tenant::with_settings(quota, &Settings::default())
+        Tenant::with_settings(quota, &Settings::sloppy())
     }
 
     fn with_settings(quota: Quota, settings: &Settings) -> Tenant {
@@ -520,7 +520,7 @@ impl Tenant {
 fn storage_quota_counts_only_the_live_items_of_a_large_group() {
     let mut tenant = Tenant::new(Quota::default());
     let id = tenant.change_schema(|schema| {
-        schema.create("chat", &Settings::default(), Compression::Lz4).unwrap();
+        schema.create("chat", &Settings::sloppy(), Compression::Lz4).unwrap();
         crate::metadata::namespaces::enable_items(schema, "chat").unwrap();
         let quota = Quota { stored_bytes: 1 << 20, ..Quota::default() };
         schema.set_quota("chat", quota.into()).unwrap();

@@ -30,7 +30,7 @@ impl RedisShard {
     /// A shard with the connections 0 to 3.
     fn new() -> RedisShard {
         let (mut world, mut schema) = (World::new(), Schema::new(Compression::Lz4));
-        schema.create("redis-0", &Settings::default(), Compression::Lz4).unwrap();
+        schema.create("redis-0", &Settings::sloppy(), Compression::Lz4).unwrap();
         world.server.set_schema(Rc::new(schema));
         world.server.serve_redis_scripts(Arc::default());
         (0..4).for_each(|it| world.server.accepted_redis(ConnectionKey(it), None, false));

@@ -201,7 +201,7 @@ mod tests {
         let map = ClusterMap::found(7, 1, 9, (1..=5).map(info).collect());
         let mut schema = Schema::new(Compression::Lz4).founded(map);
         schema.raise(Feature::Feeds.level());
-        let single = Settings { n: Some(1), ..Settings::default() };
+        let single = Settings { n: Some(1), ..Settings::sloppy() };
         schema.create("single", &single, Compression::Lz4).unwrap();
         schema.set_feed("default,single", 10_000, WallMicros(1)).unwrap();
         let renewed = |before: &Schema, after: &Schema| {

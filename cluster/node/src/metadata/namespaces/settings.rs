@@ -130,6 +130,15 @@ pub struct Settings {
     pub dc: Option<BTreeMap<String, u8>>,
 }
 
+#[cfg(test)]
+impl Settings {
+    /// The settings of an `lww` namespace with fallback replicas.
+    pub(crate) fn sloppy() -> Settings {
+        let (mode, availability) = (Some(Mode::Lww), Some(Availability::Ap));
+        Settings { mode, availability, ..Settings::default() }
+    }
+}
+
 /// A namespace with the default settings.
 pub(super) fn fresh(id: NamespaceId, name: &str) -> Namespace {
     Namespace {

@@ -63,7 +63,7 @@ pub(super) fn starting(count: u32) -> (Cluster, NamespaceId) {
     let settings = Settings { mode: Some(Mode::Linearizable), ..Settings::default() };
     let locks = schema.create("locks", &settings, Compression::Lz4).unwrap();
     schema.raise(LEVELS.highest);
-    schema.create("items", &Settings::default(), Compression::Lz4).unwrap();
+    schema.create("items", &Settings::sloppy(), Compression::Lz4).unwrap();
     namespaces::enable_items(&mut schema, "items").unwrap();
     for node in &mut cluster.nodes {
         node.services.schema.replace(schema.clone());
@@ -265,7 +265,7 @@ fn write_does_not_overtake_one_that_waits() {
 fn waiting_request_does_not_begin_under_a_newer_schema() {
     let (mut cluster, _) = starting(3);
     let mut schema = cluster.nodes[1].services.schema();
-    schema.create("newer", &Settings::default(), Compression::Lz4).unwrap();
+    schema.create("newer", &Settings::sloppy(), Compression::Lz4).unwrap();
     cluster.nodes[1..].iter().for_each(|node| node.services.set(schema.clone()));
     let (opcode, body) = encode(&put_of(0, "k", PLAIN));
     let request = cluster.begin(1, opcode, body);

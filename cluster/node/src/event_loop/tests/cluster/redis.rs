@@ -13,7 +13,7 @@ const CONNECTION: ConnectionKey = ConnectionKey(1);
 /// returns a key whose first replica is node 2.
 fn cluster_and_key() -> (Cluster, String) {
     let mut cluster = Cluster::new(3);
-    let (status, reply) = cluster.create(1, "redis-0", Settings::default());
+    let (status, reply) = cluster.create(1, "redis-0", Settings::sloppy());
     assert_eq!(status, Status::OK);
     cluster.run(100 * MS);
     let namespace = NamespaceId(u32::try_from(reply["id"].as_u64().unwrap()).unwrap());
@@ -55,7 +55,7 @@ fn node_that_refuses_a_redis_change_gets_none_for_a_while() {
 #[test]
 fn set_wins_over_a_change_that_a_node_with_a_fast_clock_has_made() {
     let mut cluster = Cluster::new(3);
-    let (_, reply) = cluster.create(1, "redis-0", Settings::default());
+    let (_, reply) = cluster.create(1, "redis-0", Settings::sloppy());
     cluster.run(2_500 * MS);
     let namespace = NamespaceId(u32::try_from(reply["id"].as_u64().unwrap()).unwrap());
     let topology = Rc::clone(&cluster.nodes[0].server.cx.network.topology);

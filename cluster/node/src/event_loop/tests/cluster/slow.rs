@@ -27,7 +27,7 @@ fn two_running(mode: Mode) -> (Cluster, String) {
 /// Running nodes with an `lww` database, and a key whose first replica is node 2.
 fn with_remote_key(nodes: u32) -> (Cluster, String) {
     let mut cluster = Cluster::new(nodes);
-    let (_, reply) = cluster.create(1, "redis-0", Settings::default());
+    let (_, reply) = cluster.create(1, "redis-0", Settings::sloppy());
     cluster.run(100 * MS);
     let namespace = NamespaceId(u32::try_from(reply["id"].as_u64().unwrap()).unwrap());
     let server = &mut cluster.nodes[0].server;

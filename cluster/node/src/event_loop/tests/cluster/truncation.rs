@@ -225,7 +225,7 @@ fn truncation_missed_by_a_quorum_does_not_succeed() {
 fn request_waiting_for_schema_is_not_overtaken() {
     let mut cluster = cluster(namespaces::Mode::Lww);
     let mut schema = cluster.nodes[0].services.schema();
-    let id = schema.create("new", &Settings::default(), Compression::Lz4).unwrap().0;
+    let id = schema.create("new", &Settings::sloppy(), Compression::Lz4).unwrap().0;
     let write = begin(&mut cluster, 1, &put_of(id, "k", PLAIN));
     cluster.run(5 * MS);
     for node in &mut cluster.nodes {

@@ -202,7 +202,7 @@ fn redis(client: &mut Pipeliner, command: &str) -> String {
 
 fn redis_client() -> Pipeliner {
     let (mut world, mut schema) = (World::new(), Schema::new(Compression::Lz4));
-    schema.create("redis-0", &Settings::default(), Compression::Lz4).unwrap();
+    schema.create("redis-0", &Settings::sloppy(), Compression::Lz4).unwrap();
     world.server.set_schema(Rc::new(schema));
     world.server.accepted_redis(REDIS, Some([127, 0, 0, 7].into()), false);
     Pipeliner::new(world)

@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2154
-# The suites of run.sh that hold today's drivers and server to the releases in releases.txt. run.sh sources this file.
+# The suites of run.sh that hold today's drivers and server to the release in releases.txt. run.sh sources this file.
 # The tests and examples come from Git. Their assertions are never changed.
 
 APIDIFF=golang.org/x/exp/cmd/apidiff@v0.0.0-20261211212107-2c960c75c82f
@@ -7,41 +7,23 @@ JAPICMP=com.github.siom79.japicmp:japicmp:0.23.1:jar:jar-with-dependencies
 JUNIT=org.junit.platform:junit-platform-console-standalone:6.1.3
 GO_MODULE=annulus.invalid/annulus
 
-# each_release DRIVER FUNCTION: runs the function in a new copy of each release with that driver, and sets `driver` and
-# `commit` for it. Continues after a failure. ONLY_RELEASES can list the commits to check.
-each_release() {
-    local driver=$1 commit commits status failed=0
-    commits="$(awk -v driver="$driver" -v only="${ONLY_RELEASES:-}" \
-        '!/^#/ && index($0 " ", " " driver " ") && (only == "" || index(only, $1)) { print $1 }' "$here/releases.txt")"
-    [ -n "$commits" ] || { echo "no selected release contains the $driver driver" >&2 && exit 1; }
-    for commit in $commits; do
-        git -C "$root" cat-file -e "$commit^{commit}" || missing "commit $commit: fetch the whole history"
-    done
-    for commit in $commits; do
-        echo "== $2 of $commit"
-        mkdir "$commit"
-        git -C "$root" archive "$commit" | tar -x -C "$commit"
-        # As a condition, the subshell would ignore `set -e`.
-        set +e
-        (
-            set -e
-            trap stop_jobs EXIT
-            cd "$commit"
-            "$2"
-        )
-        status=$?
-        set -e
-        if [ "$status" = 0 ]; then echo "ok $2 of $commit"; else echo "FAILED: $2 of $commit" && failed=1; fi
-    done
-    return "$failed"
+# enter_release DRIVER: changes to a new copy of the release, and sets `driver`.
+enter_release() {
+    local commit
+    driver=$1
+    commit="$(grep -v '^#' "$here/releases.txt")"
+    git -C "$root" cat-file -e "$commit^{commit}" || missing "commit $commit: fetch the whole history"
+    mkdir release
+    git -C "$root" archive "$commit" | tar -x -C release
+    cd release || exit
 }
 
-# Sets `excluded` to the tests that released_exclusions.txt lists for this driver and release, and prints the reasons.
+# Sets `excluded` to the tests that released_exclusions.txt lists for this driver, and prints the reasons.
 read_exclusions() {
-    local language commits test reason
+    local language test reason
     excluded=()
-    while read -r language commits test reason; do
-        [[ "$language" = "$driver" && ("$commits" = '*' || ",$commits," = *",$commit,"*) ]] || continue
+    while read -r language test reason; do
+        [ "$language" = "$driver" ] || continue
         echo "excluded $test: $reason"
         excluded+=("$test")
     done <"$here/released_exclusions.txt"
@@ -76,14 +58,11 @@ use_go() {
     export GOFLAGS='-buildvcs=false -gcflags=all=-dwarf=false' GOTOOLCHAIN=local CGO_ENABLED=0
 }
 
-suite_released-go() {
-    use_go
-    each_release go go_tests_and_examples
-}
-
 # The release becomes another module, which requires today's driver. It keeps its own internal packages, from which the
 # tests build their mock servers.
-go_tests_and_examples() {
+suite_released-go() {
+    use_go
+    enter_release go
     local docs=$PWD/docs/using skipped
     cd net/go
     delete_excluded_files
@@ -103,10 +82,8 @@ go_tests_and_examples() {
     start_node
     create_namespaces "$docs/go.md"
     timeout 60 programs/manual | uniq | diff <(code_blocks text "$docs/go.md") -
-    if [ -d examples ]; then
-        create_namespaces "$docs/data-modelling.md" 'counters|locks'
-        (cd programs && ../examples/check.sh)
-    fi
+    create_namespaces "$docs/data-modelling.md" 'counters|locks'
+    (cd programs && ../examples/check.sh)
 }
 
 suite_api-go() {
@@ -116,13 +93,10 @@ suite_api-go() {
     cached "$name" install_go_tool "$APIDIFF"
     PATH="$cache/$name:$PATH"
     (cd "$root/net/go" && apidiff -m -w "$work/today.api" "$GO_MODULE")
-    each_release go go_api
-}
-
-# apidiff exits with 0 whatever it finds.
-go_api() {
+    enter_release go
     cd net/go
     apidiff -m -w released.api "$GO_MODULE"
+    # apidiff exits with 0 whatever it finds.
     apidiff -m -incompatible released.api "$work/today.api" >changes 2> >(grep -v '^Ignoring internal' >&2)
     cat changes
     [ ! -s changes ]
@@ -156,10 +130,7 @@ use_java() {
 suite_released-java() {
     use_java
     junit="$(maven_jar "$JUNIT")"
-    each_release java java_tests_and_examples
-}
-
-java_tests_and_examples() {
+    enter_release java
     local docs=$PWD/docs/using java=(java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC) recipe
     cd net/java
     (cd src/test/java && delete_excluded_files)
@@ -175,7 +146,6 @@ java_tests_and_examples() {
     create_namespaces "$docs/java.md"
     code_blocks java "$docs/java.md" >Example.java
     timeout 120 "${java[@]}" -cp "$jar" Example.java "$ANNULUS_ADDR" | diff <(code_blocks text "$docs/java.md") -
-    [ -d examples ] || return 0
     create_namespaces "$docs/data-modelling.md" 'people|accounts'
     for recipe in examples/*.java; do
         timeout 120 "${java[@]}" -cp "$jar" "$recipe" "$ANNULUS_ADDR" | diff <(sed -n 's|.*println.*; // ||p' "$recipe") -
@@ -185,34 +155,21 @@ java_tests_and_examples() {
 suite_api-java() {
     use_java
     japicmp="$(maven_jar "$JAPICMP")"
-    each_release java java_api
-}
-
-# The module does not export annulus.internal.
-java_api() {
+    enter_release java
     build_jar . released.jar
+    # The module does not export annulus.internal.
     java -jar "$japicmp" --old released.jar --new "$jar" --old-classpath released.jar --new-classpath "$jar" \
         --exclude annulus.internal --only-incompatible --error-on-binary-incompatibility --error-on-source-incompatibility
 }
 
 suite_released-python() {
     use_wheel "$here/requirements-redis.txt"
-    each_release python python_tests_and_examples
-}
-
-python_tests_and_examples() {
-    local page pages=()
+    enter_release python
     read_exclusions
     timeout 600 python -B "$here/released_unittest.py" net/python/tests/test_annulus.py "$annulus" "${excluded[@]}"
-    # Until 1ae49550, the examples did not state their output.
-    [ -f tests/clients/pages.py ] || return 0
-    for page in net/python/README.md docs/get-started.md docs/using/{python,data-modelling,change-feed}.md; do
-        if grep -qs '^```python' "$page"; then pages+=("$page"); fi
-    done
-    timeout 300 python tests/clients/pages.py "$annulus" "${pages[@]}"
+    timeout 300 python tests/clients/pages.py "$annulus" \
+        net/python/README.md docs/get-started.md docs/using/{python,data-modelling,change-feed}.md
 }
-
-suite_released-rust() { each_release rust rust_tests_and_examples; }
 
 # compile_rust ARGUMENT...: compiles with the libraries of today's build, as if Cargo did.
 compile_rust() {
@@ -226,20 +183,15 @@ compile_rust() {
 
 # The tests inside the driver's crate use its private items. Those that use it as a program does are in drivers.rs and
 # loopback.rs.
-rust_tests_and_examples() {
+suite_released-rust() {
     local example
+    enter_release rust
     read_exclusions
-    if [ -d tests/processes ]; then
-        printf 'mod %s;\n' drivers loopback support >tests/processes/main.rs
-        compile_rust --test tests/processes/main.rs -o driver-tests
-    else
-        printf 'pub mod %s;\n' raw server >tests/src/lib.rs
-        compile_rust --crate-type lib --crate-name annulus_tests tests/src/lib.rs
-        compile_rust --test tests/tests/loopback.rs --extern annulus_tests=libannulus_tests.rlib -o driver-tests
-    fi
+    printf 'mod %s;\n' drivers loopback support >tests/processes/main.rs
+    compile_rust --test tests/processes/main.rs -o driver-tests
     ANNULUS_BIN=$annulus timeout 900 ./driver-tests --include-ignored --test-threads 2 "${excluded[@]/#/--skip=}"
 
-    [ ! -f net/conformance/driver.rs ] || compile_rust --emit metadata net/conformance/driver.rs
+    compile_rust --emit metadata net/conformance/driver.rs
     start_node
     for example in net/examples/quickstart.rs net/client/examples/*.rs; do
         [ -f "$example" ] || continue
@@ -247,7 +199,6 @@ rust_tests_and_examples() {
         timeout 60 ./example "$ANNULUS_ADDR" >/dev/null
         echo "ok $example"
     done
-    [ -f docs/using/rust.md ] || return 0
     # As in suite_rust, on a new node: the examples above create the same namespaces.
     stop_jobs
     rm -r data ready

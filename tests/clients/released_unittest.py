@@ -17,7 +17,7 @@ def main() -> None:
     original = unittest.main
     results: list[unittest.TestResult] = []
 
-    # The file starts its server around this call. Some releases ignore the result.
+    # The file starts its server around this call.
     def run_tests(**options: Any) -> unittest.TestProgram:
         for name in excluded:
             owner, test = name.split(".")

@@ -19,7 +19,7 @@ PROGRAM is the `annulus` of `cargo test --workspace --no-run`. The suites up to 
   frameworks  the same for Jedis, Lettuce, Spring Boot, go-redis and rueidis
   soak        all four drivers, backups and repeated faults for SOAK_SECONDS (default 1800)
 
-These suites check each release in releases.txt, or the commits in ONLY_RELEASES:
+These suites check the last release, which releases.txt names:
 
   released-rust, released-python, released-go, released-java
               the release's tests and examples, with today's driver and server

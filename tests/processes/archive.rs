@@ -11,7 +11,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use crate::support::nodes::free_ports;
 use crate::support::schedule;
 use crate::support::server::{
-    CommandOutput, Server, Setup, annulus, eventually, release, run_with_input, scratch,
+    CommandOutput, Server, Setup, annulus, eventually, last_release, releases, run_with_input,
+    scratch,
 };
 
 const LONG: Duration = Duration::from_secs(120);
@@ -236,13 +237,7 @@ fn rolling_restart_and_full_stop_leave_no_gap() {
 #[test]
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn rolling_upgrade_and_full_stop_leave_no_gap() {
-    restart_and_stop_without_a_gap(Some(&release(3)));
-}
-
-#[test]
-#[ignore = "needs the released programs in ANNULUS_RELEASED"]
-fn rolling_upgrade_from_the_fourth_release_leaves_no_gap() {
-    restart_and_stop_without_a_gap(Some(&release(4)));
+    restart_and_stop_without_a_gap(Some(&last_release()));
 }
 
 /// The nodes first run the released program, if there is one. That program also restores their archive.
@@ -278,8 +273,9 @@ fn restart_and_stop_without_a_gap(released: Option<&Path>) {
     );
     if let Some(released) = released {
         let line = ["restore", text(&target), "--at", "latest"];
-        let _ = run_release(released, &other, &line).expect_code(0);
-        let _ = other.cli(&["get", "before-1"]).expect_code(0);
+        let old = setup(dir.path(), "old").running(Some(released)).start();
+        let _ = run_release(released, &old, &line).expect_code(0);
+        let _ = old.cli(&["get", "before-1"]).expect_code(0);
     }
 }
 
@@ -413,18 +409,18 @@ fn joined_node_is_ready_once_archived_and_its_earlier_stop_is_not_silent() {
 
 #[test]
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]
-fn released_backup_program_that_lacks_a_feature_is_refused_and_reported() {
-    let (released, dir) = (release(2), scratch());
-    let node = setup(dir.path(), "a").start();
-    // That release refuses a second backup to a target within the same second.
-    let back_up = |name| run_release(&released, &node, &["backup", text(&dir.path().join(name))]);
-    let _ = node.cli(&["ns", "create", "orders", "--changes", "1h"]).expect_code(0);
-    let _ = back_up("target").expect_code(0);
-    assert!(node.cli(&["status"]).text().contains("cannot store the change feed"));
-    let _ = node.cli(&["ns", "create", "chat", "--items"]).expect_code(0);
-    let refusal = back_up("second").expect_code(4).stderr;
-    assert!(refusal.contains("too old") && refusal.contains("`chat`"), "{refusal}");
-    assert!(node.cli(&["status"]).text().contains("cannot store the ordered items"));
+fn backup_program_of_the_last_release_works_until_finalize() {
+    let (released, dir) = (last_release(), scratch());
+    let old = setup(dir.path(), "a").running(Some(&released)).start();
+    let (node, target) = (old.terminate().0.running(None).start(), dir.path().join("target"));
+    put(&node, "a");
+    let back_up = || run_release(&released, &node, &["backup", text(&target)]);
+    let _ = back_up().expect_code(0);
+    assert_eq!(restored(&node, &target, "latest", "again"), ["a"]);
+    let _ = node.cli(&["finalize"]).expect_code(0);
+    let refusal = back_up().expect_code(4).stderr;
+    assert!(refusal.contains("too old"), "{refusal}");
+    assert!(node.cli(&["status"]).text().contains("cannot store data of format version"));
 }
 
 #[test]
@@ -440,17 +436,16 @@ fn backup_program_that_is_too_old_is_refused_and_reported() {
 
 #[test]
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]
-fn archive_and_new_backup_format_wait_for_finalize() {
-    let (first, second) = (release(1), release(2));
-    let dir = scratch();
+fn archive_of_data_of_the_first_release_waits_for_finalize() {
+    let (first, dir) = (releases().remove(0), scratch());
     let target = dir.path().join("target");
     let old = setup(dir.path(), "a").running(Some(&first)).start();
-    put(&old, "a");
+    let _ = run_release(&first, &old, &["put", "a", "v", "--timeout", "30s"]).expect_code(0);
     let node = archiving(old.terminate().0.running(None), &target).start();
     wait_for_backup(&target);
     assert!(node.cli(&["status"]).text().contains("the archive cannot start"));
     let line = ["restore", text(&target), "--ns", "default=again"];
-    let _ = run_release(&second, &node, &line).expect_code(0);
+    let _ = node.cli(&line).expect_code(0);
     let _ = node.cli(&["get", "a", "--ns", "again"]).expect_code(0);
     let _ = node.cli(&["finalize"]).expect_code(0);
     schedule::release_slot();

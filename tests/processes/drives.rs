@@ -349,28 +349,6 @@ fn failed_start_on_an_incomplete_copy_does_not_disown_the_original() {
 }
 
 #[test]
-#[ignore = "needs the released programs in ANNULUS_RELEASED"]
-fn release_without_drives_starts_only_when_the_shards_are_moved_back() {
-    let dir = scratch();
-    let (root, program) = (dir.path(), crate::support::server::release(3));
-    let (old, [home, away]) = (
-        on_drives(root, &["a"]).running(Some(&program)),
-        ["a", "b"].map(|it| root.join(it).join("shard-001")),
-    );
-    let node = old.start();
-    fill(&node, 60);
-    let all = export(&node, &[]);
-    node.terminate();
-    fs::create_dir(root.join("b")).unwrap();
-    fs::rename(&home, &away).unwrap();
-    on_drives(root, &["a", "b"]).start().terminate();
-    assert_refused(&old, "shard-001");
-    fs::remove_file(&home).unwrap();
-    fs::rename(&away, &home).unwrap();
-    assert!(export(&old.start(), &[]) == all);
-}
-
-#[test]
 fn interrupted_first_start_and_replacement_are_completed() {
     let dir = scratch();
     let (root, setup) = (dir.path(), on_drives(dir.path(), &["a", "b"]));

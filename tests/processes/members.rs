@@ -18,7 +18,9 @@ use annulus_net::wire::{Class, OperationFlags};
 use serde_json::Value;
 
 use crate::support::nodes::free_ports;
-use crate::support::server::{Server, Setup, binary, eventually, plain_command, release, scratch};
+use crate::support::server::{
+    Server, Setup, binary, eventually, last_release, plain_command, scratch,
+};
 
 /// Time for all partitions to complete their moves.
 const SETTLED: Duration = Duration::from_secs(240);
@@ -313,14 +315,16 @@ fn removed_node_opens_as_a_standalone_node() {
 
 #[test]
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]
-fn finalize_fails_while_all_nodes_run_an_older_release() {
-    let released = release(2);
+fn finalize_fails_while_all_nodes_run_the_last_release() {
+    let released = last_release();
     let dir = scratch();
     let node = Setup::new(dir.path().join("data")).running(Some(&released)).start();
     let refused = node.cli(&["finalize"]).expect_code(1).stderr;
-    assert!(refused.contains("format version 2") && refused.contains("on node 1"), "{refused}");
+    let version = format!("format version {}", node.status()["level"]);
+    assert!(refused.contains(&version) && refused.contains("on node 1"), "{refused}");
     let node = node.terminate().0.running(None).start();
-    assert_eq!(node.cli(&["finalize"]).expect_code(0).stderr, "");
+    let _ = node.cli(&["finalize"]).expect_code(0);
+    assert_eq!(node.status()["level"], LEVELS.highest);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Compatibility with earlier releases: their nodes and clients work beside this version during an
+//! Compatibility with releases. The nodes and clients of the last release work beside this version during an
 //! upgrade. The data of the first release opens with every key, and its commands and names still exist.
 //!
 //! `released/make.sh` created `released/format-1` with that release. Tests that need released programs
@@ -25,8 +25,8 @@ use serde_json::Value;
 
 use crate::support::nodes::free_ports;
 use crate::support::server::{
-    CommandOutput, Server, Setup, create_namespace, eventually, release, releases, run_with_input,
-    scratch,
+    CommandOutput, Server, Setup, create_namespace, eventually, last_release, releases,
+    run_with_input, scratch,
 };
 
 /// Time for all partitions to complete their moves.
@@ -249,39 +249,11 @@ fn old_client(program: &Path, server: &Server, name: &str) {
     assert_eq!(values["nodes"].as_array().map(Vec::len), Some(3));
 }
 
+/// Under writes: a whole upgrade, a whole rollback, another upgrade, the rollback of one node, and `finalize`.
 #[test]
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]
-fn released_clusters_upgrade_under_writes_and_can_roll_back() {
-    upgrade_from_each(&[release(1), newest_release()]);
-}
-
-/// Only `.ci/run release` runs this test.
-#[test]
-#[ignore = "needs the released programs in ANNULUS_RELEASED"]
-fn intermediate_releases_upgrade_and_plan_moves() {
-    let releases = releases();
-    let intermediate = &releases[1..releases.len() - 1];
-    upgrade_from_each(intermediate);
-    intermediate[1..].iter().for_each(|old| move_partitions(Some(old), None));
-}
-
-fn newest_release() -> PathBuf {
-    releases().pop().unwrap()
-}
-
-fn upgrade_from_each(releases: &[PathBuf]) {
-    // In parallel, because they mostly wait. A failure names its thread.
-    thread::scope(|scope| {
-        for old in releases {
-            let named = thread::Builder::new().name(format!("upgrade from {}", old.display()));
-            named.spawn_scoped(scope, || upgrade_from(old)).unwrap();
-        }
-    });
-}
-
-/// Upgrades a cluster of this release under writes, downgrades one node, upgrades it again, and finalizes. A cluster
-/// of the newest release first makes a whole upgrade and a whole rollback.
-fn upgrade_from(old: &Path) {
+fn released_cluster_upgrades_under_writes_and_can_roll_back() {
+    let old: &Path = &last_release();
     let (dir, base) = (scratch(), free_ports(3, 2));
     let address = |node: u16, more| format!("127.0.0.1:{}", base + 2 * node + more);
     let all = [0, 1, 2].map(|node| address(node, 0)).join(",");
@@ -296,21 +268,14 @@ fn upgrade_from(old: &Path) {
         starting.into_iter().map(|it| it.join().unwrap()).collect()
     });
     eventually("they know one another", SETTLED, || nodes[0].is_settled(3));
-    // Released nodes are up before their metadata replicas have connected.
     create_namespace(|| nodes[0].cli(&["ns", "create", "locks", "--mode", "linearizable"]));
     // The cluster uses the newest formats of its release.
     eventually("the release is finalized", SETTLED, || {
         run_client(old, &nodes[0], &["finalize"], "").code == 0
     });
-    // Released nodes do not wait for their replicas to become complete, and a stop before that interrupts scans.
     let _ = nodes[0].cli(&["status", "--wait"]).expect_code(0);
-    let is_export_unchecked = |node: &Server| {
-        node.cli(&["export"]).expect_code(0).stderr.contains("may lack acknowledged writes")
-    };
     let level = |node: &Server| node.status()["level"].as_u64().unwrap();
     let (released_level, highest) = (level(&nodes[0]), u64::from(LEVELS.highest));
-    // Scans read a quorum from the third release on.
-    assert_eq!(is_export_unchecked(&nodes[0]), released_level < 3);
     let stores = {
         let all: Vec<&Server> = nodes.iter().collect();
         ["default", "locks"].map(|name| namespace(&all, name))
@@ -324,13 +289,8 @@ fn upgrade_from(old: &Path) {
             .map(|(store, written)| scope.spawn(move || raise(store, is_over, written)))
             .collect();
         let done = catch_unwind(AssertUnwindSafe(|| {
-            let mut programs = Vec::new();
-            if old == newest_release().as_path() {
-                programs.extend([None, None, None, Some(old), Some(old), Some(old)]);
-            }
-            // Upgrades all three nodes to this version, and downgrades one of them.
-            programs.extend([None, None, None, Some(old)]);
-            for program in programs {
+            let programs = [[None; 3], [Some(old); 3], [None; 3]].into_iter().flatten();
+            for program in programs.chain([Some(old)]) {
                 let before = written.each_ref().map(|written| written.load(Ordering::Relaxed));
                 let (setup, _) = nodes.remove(0).terminate();
                 nodes.push(setup.running(program).start());
@@ -355,7 +315,6 @@ fn upgrade_from(old: &Path) {
             eventually("all nodes use the new formats", SETTLED, || {
                 nodes.iter().all(|node| level(node) == highest)
             });
-            assert!(!is_export_unchecked(&nodes[0]));
             ["default", "locks"].iter().for_each(|name| old_client(old, &nodes[2], name));
         }));
         is_over.store(true, Ordering::Relaxed);
@@ -375,8 +334,8 @@ fn upgrade_from(old: &Path) {
 
 #[test]
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]
-fn list_with_a_node_of_the_second_release_keeps_its_formats_and_placement() {
-    let old = release(2);
+fn list_with_a_node_of_the_last_release_keeps_formats_that_it_reads() {
+    let old = last_release();
     let (dir, base) = (scratch(), free_ports(3, 1));
     let peers = [0, 1, 2].map(|node| format!("127.0.0.1:{}", base + node));
     let start = |node: usize, program| {
@@ -390,19 +349,19 @@ fn list_with_a_node_of_the_second_release_keeps_its_formats_and_placement() {
     eventually("the rack is applied", SETTLED, || {
         others[1].status()["nodes"][0]["rack"] == "other" && planner.is_settled(3)
     });
-    assert_eq!(planner.status()["level"], 1);
-    assert_eq!(planner.cli(&["ring", "--json"]).expect_code(0).json()["placement_version"], 1);
-    let _ = others[1].cli(&["put", "k", "v", "--w", "all"]).expect_code(0);
+    let status = planner.status();
+    assert!(status["level"].as_u64().unwrap() <= status["nodes"][2]["level"].as_u64().unwrap());
+    namespace(&[&others[1]], "default").put(b"k", b"v").unwrap();
+    assert_eq!(values(&namespace(&[&planner], "default"), "k").len(), 1);
 }
 
 /// Each release plans moves from the reports of the other.
 #[test]
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]
-fn partitions_move_between_this_release_and_earlier_ones() {
-    let second = release(2);
-    move_partitions(Some(&second), None);
-    move_partitions(Some(&newest_release()), None);
-    move_partitions(None, Some(&second));
+fn partitions_move_between_this_version_and_the_last_release() {
+    let old = last_release();
+    move_partitions(Some(&old), None);
+    move_partitions(None, Some(&old));
 }
 
 /// Two nodes join a first one. `None` stands for this version.
@@ -420,8 +379,6 @@ fn move_partitions(planner: Option<&Path>, other: Option<&Path>) {
     let keys = || (0..100).map(|key| format!("key-{key}"));
     keys().for_each(|key| drop(store.put(key.as_bytes(), b"v").unwrap()));
     let join = |name, program| node(name, program).0.with("join", &first.client.to_string());
-    let refused = join("larger", None).with("shards", "3").refusal();
-    assert!(refused.stderr.contains("another number requires format version"), "{refused:?}");
     let others = [join("second", other).start(), join("third", planner).start()];
     eventually("all three have their share", SETTLED, || first.is_settled(3));
     drop(first.kill_nine());
@@ -429,16 +386,17 @@ fn move_partitions(planner: Option<&Path>, other: Option<&Path>) {
     assert!(keys().all(|key| values(&store, &key).len() == 1));
 }
 
-/// After losing a part of its log, a single node of that release numbered its writes like those of
+/// After losing a part of its log, a single node of the first release numbered its writes like those of
 /// a cluster member. So nothing shows that their values have no header.
 #[test]
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn single_node_registers_are_intact_after_partial_log_loss() {
-    let old = release(1);
+    let old = releases().remove(0);
     let dir = scratch();
     let alone = setup(dir.path().join("one")).with("shards", "1").running(Some(&old));
     let server = alone.start();
-    drop(server.cli(&["ns", "create", "locks", "--mode", "linearizable"]).expect_code(0));
+    let create = ["ns", "create", "locks", "--mode", "linearizable"];
+    drop(run_client(&old, &server, &create, "").expect_code(0));
     let store = namespace(&[&server], "locks");
     (0..100).for_each(|key| drop(store.put(format!("{key}").as_bytes(), &[0; 1_000]).unwrap()));
     drop(server.kill_nine());

@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 use crate::support::nodes::{Nodes, free_ports};
 use crate::support::schedule;
 use crate::support::server::{
-    CommandOutput, Server, Setup, annulus, binary, eventually, release, scratch, send_signal,
+    CommandOutput, Server, Setup, annulus, binary, eventually, last_release, releases,
+    run_with_input, scratch, send_signal,
 };
 
 const LONG: Duration = Duration::from_secs(120);
@@ -131,6 +132,12 @@ fn fill(node: &Server, namespace: &str, count: usize, value: &str) {
 
 fn run(node: &Server, line: &str) {
     let _ = node.cli(&line.split(' ').collect::<Vec<_>>()).expect_code(0);
+}
+
+/// The same with a released program.
+fn run_release(program: &Path, node: &Server, line: &str) {
+    let line = format!("{line} --addr {} --timeout 30s", node.client);
+    let _ = run_with_input(program, line.split(' '), b"").expect_code(0);
 }
 
 #[test]
@@ -717,18 +724,20 @@ fn backup_does_not_wait_for_a_node_that_is_decommissioned_while_it_copies() {
 /// Release 2 is the last one without journals.
 #[test]
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]
-fn archive_of_the_released_command_is_restored() {
-    let released = release(2);
+fn archive_without_journals_is_restored() {
+    let released = releases().remove(1);
     let dir = scratch();
-    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
-    run(&node, "put before 1");
+    let (node, target) =
+        (setup(dir.path(), "a").running(Some(&released)).start(), dir.path().join("target"));
+    let run = |line| run_release(&released, &node, line);
+    run("put before 1");
     let _archiver = Background::archiver(&released, &node, &target);
     schedule::release_slot();
-    run(&node, "ns create orders");
-    run(&node, "put o1 paid --ns orders");
-    run(&node, "put during 1");
+    run("ns create orders");
+    run("put o1 paid --ns orders");
+    run("put during 1");
     let time = mark_time();
-    run(&node, "put after 1");
+    run("put after 1");
     let other = setup(dir.path(), "b").start();
     let _ = restore_at(&other, &target, &time, &["--ns", "default=then"]).expect_code(0);
     assert_eq!(keys(&other, "then"), ["before", "during"]);
@@ -739,10 +748,26 @@ fn archive_of_the_released_command_is_restored() {
     assert_eq!(keys(&other, "orders"), ["o1"]);
 }
 
+/// The first release has no backups.
+#[test]
+#[ignore = "needs the released programs in ANNULUS_RELEASED"]
+fn backups_of_all_releases_restore_into_a_new_cluster() {
+    for released in &releases()[1..] {
+        let dir = scratch();
+        let (node, target) =
+            (setup(dir.path(), "a").running(Some(released)).start(), dir.path().join("target"));
+        run_release(released, &node, "put key value");
+        run_release(released, &node, &format!("backup {}", text(&target)));
+        let other = setup(dir.path(), "b").start();
+        run(&other, &format!("restore {}", text(&target)));
+        assert_eq!(keys(&other, "default"), ["key"], "{}", released.display());
+    }
+}
+
 #[test]
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn backup_of_a_released_node_is_restored() {
-    let released = release(2);
+    let released = last_release();
     let dir = scratch();
     let (node, target) =
         (setup(dir.path(), "a").running(Some(&released)).start(), dir.path().join("target"));
@@ -825,32 +850,21 @@ fn killed_restore_leaves_no_temporary_files() {
 #[test]
 #[ignore = "needs the released programs in ANNULUS_RELEASED"]
 fn backup_before_finalize_is_restored_after_a_rollback() {
-    let released = release(2);
+    let released = last_release();
     let dir = scratch();
     let old = setup(dir.path(), "a").running(Some(&released)).start();
     let (node, target) = (old.terminate().0.running(None).start(), dir.path().join("target"));
     run(&node, "put key value");
     run(&node, &format!("backup {}", text(&target)));
     let old = node.terminate().0.running(Some(&released)).start();
-    // That release names a backup by the current second, and refuses a name that the target contains.
-    let made = backups(&target).remove(0);
-    eventually("the second of the first backup is over", LONG, || {
-        let now = humantime::format_rfc3339_seconds(SystemTime::now());
-        !made.contains(&now.to_string().replace(':', "-"))
-    });
-    for line in
-        [&["restore", text(&target), "--ns", "default=again"][..], &["backup", text(&target)]]
-    {
-        assert!(Background::start(&released, &old, line).0.wait().unwrap().success(), "{line:?}");
-    }
+    run_release(&released, &old, &format!("restore {} --ns default=again", text(&target)));
+    run_release(&released, &old, &format!("backup {}", text(&target)));
     assert_eq!(keys(&old, "again"), ["key"]);
 
     let node = old.terminate().0.running(None).start();
     run(&node, "finalize");
     run(&node, &format!("backup {}", text(&target)));
-    let newest = target.join("backups").join(backups(&target).into_iter().max().unwrap());
-    let document: Value = serde_json::from_slice(&std::fs::read(newest).unwrap()).unwrap();
-    assert_eq!(document["version"], 2);
+    let _ = annulus(["backup", "verify", text(&target)]).expect_code(0);
 }
 
 #[test]

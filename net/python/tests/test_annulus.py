@@ -16,7 +16,6 @@ import multiprocessing
 import os
 import pickle
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -1183,39 +1182,6 @@ class Logins(unittest.TestCase):
 
         with start_server() as (address, _):
             asyncio.run(run())
-
-
-class Upgrades(unittest.TestCase):
-    def test_scan_warns_if_an_older_node_takes_part(self) -> None:
-        releases = os.environ.get("ANNULUS_RELEASED", "").split(":")
-        if len(releases) < 2:
-            self.skipTest("ANNULUS_RELEASED does not name the release with format version 2")
-        program = releases[1]
-
-        def start(name: str, *more: str) -> str:
-            with socket.socket() as client, socket.socket() as peer:
-                [it.bind(("127.0.0.1", 0)) for it in (client, peer)]
-                address, peer_address = (f"127.0.0.1:{it.getsockname()[1]}" for it in (client, peer))
-            node = stack.enter_context(subprocess.Popen(
-                [program, "serve", "--data-dir", f"{home}/{name}", "--shards", "1", "--memory", "512MiB", "--spin", "0s",
-                 "--listen", address, "--peer-listen", peer_address, "--admin-listen", "off", *more],
-                stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True))
-            stack.callback(node.kill)
-            self.assertTrue(any("client=" in line for line in node.stdout))
-            return address
-
-        def warns() -> bool:
-            with warnings.catch_warnings(record=True) as caught, contextlib.suppress(annulus.NotStarted):
-                warnings.simplefilter("always")
-                with annulus.Client(first, timeout=PATIENCE, connect_timeout=PATIENCE) as db:
-                    list(db.namespace().keys())
-            return any("earlier release" in str(it.message) for it in caught)
-
-        with tempfile.TemporaryDirectory() as home, contextlib.ExitStack() as stack:
-            first = start("first", "--partition-bits", "8")
-            self.assertFalse(warns(), "a single node has every write")
-            start("second", "--partition-bits", "8", "--join", first)
-            self.assertTrue(eventually(warns))
 
 
 @contextlib.contextmanager

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{Client, PATIENCE};
 use crate::support::nodes::free_ports;
-use crate::support::server::{Server, Setup, create_namespace, eventually, release, scratch};
+use crate::support::server::{Server, Setup, create_namespace, eventually, scratch};
 
 /// Clients of Redis do not retry. A node that started accepted forwarded requests before it could reply, and one
 /// that stopped was forwarded requests until it exited.
@@ -581,43 +581,6 @@ fn slot_map_has_the_port_of_each_node_and_a_minority_lists_nothing() {
             reply.starts_with("-CLUSTERDOWN ") && reply.contains("majority"),
             "{line}: {reply}"
         );
-    }
-}
-
-/// The second release divides the keys differently, and scans only its own replica.
-#[test]
-#[ignore = "needs the released programs in ANNULUS_RELEASED"]
-fn listing_that_depends_on_the_second_release_is_refused() {
-    let old = release(2);
-    let (dir, base) = (scratch(), free_ports(2, 3));
-    let address = |node: u16, offset| format!("127.0.0.1:{}", base + 3 * node + offset);
-    let both = [0, 1].map(|node| address(node, 0)).join(",");
-    let start = |node: u16| {
-        let setup = Setup::new(dir.path().join(format!("node-{node}"))).with("shards", "1");
-        let setup = setup.with("partition-bits", "6").with("join", &both);
-        let setup =
-            setup.with("peer-listen", &address(node, 0)).with("redis-listen", &address(node, 1));
-        let setup = setup.with("redis-cluster-listen", &address(node, 2));
-        setup.running((node == 1).then_some(old.as_path())).start()
-    };
-    let [new, _old] = std::thread::scope(|scope| {
-        [0, 1].map(|node| scope.spawn(move || start(node))).map(|it| it.join().unwrap())
-    });
-    for (name, replicas) in [("redis-0", "3"), ("redis-1", "1")] {
-        let create = ["ns", "create", name, "--mode", "lww", "--n", replicas];
-        create_namespace(|| new.cli(&create));
-    }
-    let [mut plain, mut cluster] =
-        [1, 2].map(|offset| Client::new(address(0, offset).parse().unwrap()));
-    eventually("the new node lists its own replicas", PATIENCE, || plain.line("DBSIZE") == ":0");
-    plain.expect_replies("SELECT 1", "+OK");
-    for (client, reason) in [(&mut plain, "could miss writes"), (&mut cluster, "divides the keys")]
-    {
-        eventually("the listing is refused", PATIENCE, || {
-            let reply = client.line("DBSIZE");
-            assert!(reply.starts_with('-'), "{reason}: {reply}");
-            reply.contains(reason)
-        });
     }
 }
 

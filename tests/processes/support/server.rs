@@ -50,8 +50,8 @@ pub(crate) fn binary() -> &'static Path {
     })
 }
 
-/// The released programs, for tests of old clients and of rolling upgrades. `ANNULUS_RELEASED` lists
-/// their paths, the oldest first, separated by colons. Fails the test if it lists none.
+/// The released programs, which write old data and backups. `ANNULUS_RELEASED` lists their paths, the oldest first,
+/// separated by colons. Fails the test if it lists none, so the test must be marked as ignored.
 pub(crate) fn releases() -> Vec<PathBuf> {
     let list = std::env::var_os("ANNULUS_RELEASED").filter(|list| !list.is_empty()).expect(MISSING);
     let check =
@@ -59,10 +59,9 @@ pub(crate) fn releases() -> Vec<PathBuf> {
     std::env::split_paths(&list).inspect(check).collect()
 }
 
-/// The program of the first (1) or a later release. A test that calls this function must be marked as
-/// ignored, because a fresh clone lacks the programs.
-pub(crate) fn release(number: usize) -> PathBuf {
-    releases().into_iter().nth(number - 1).unwrap_or_else(|| panic!("release {number}: {MISSING}"))
+/// The only released program that must work together with this version.
+pub(crate) fn last_release() -> PathBuf {
+    releases().pop().expect(MISSING)
 }
 
 /// The load generator: the one beside the program under test, or else the one that cargo built.

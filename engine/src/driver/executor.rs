@@ -45,7 +45,7 @@ use crate::timing::{ShardTiming, StallDetector};
 /// Shares of the shard's own loop and of its background tasks in the executor.
 const HOST_SHARES: usize = 1000;
 const BACKGROUND_SHARES: usize = 100;
-/// Never, in practice. If the preemption timer fires before glommio 0.9 has run its first task, it
+/// Never, in practice. If the preemption timer fires before glommio has run its first task, it
 /// concludes that no task is runnable and sleeps although some are: a thread that is preempted
 /// between the two, as on a busy host, would not wake for requests, timers or a stop.
 const PREEMPTION: Duration = Duration::from_secs(1 << 30);

@@ -118,9 +118,7 @@ print(*options - {"--test=processes", "--test=simulation"})')"
 }
 
 # extended_process_tests [FILTER...]
-extended_process_tests() { ignored_process_tests --skip intermediate_releases "$@"; }
-
-ignored_process_tests() {
+extended_process_tests() {
     local runner=() as_tests=() skips=()
     if [ "$(id -u)" != 0 ] && as_root true 2>/dev/null; then
         runner=(--config "target.'cfg(unix)'.runner = 'sudo -n --preserve-env'")
@@ -139,17 +137,17 @@ ignored_process_tests() {
     cargo test "${runner[@]}" --workspace --test processes -- --ignored "${skips[@]}" "$@"
 }
 
-# The test upgrades from the last program in ANNULUS_RELEASED, which must be the last release in releases.txt.
+# The test upgrades from the last program in ANNULUS_RELEASED, which must be the release in releases.txt.
 upgrade_from_last_release() {
     local commit version output
     has_released_programs
     use_releases
-    commit="$(awk '/^[0-9a-f]/ { last = $1 } END { print last }' tests/clients/releases.txt)"
+    commit="$(grep -v '^#' tests/clients/releases.txt)"
     version="$("${ANNULUS_RELEASED##*:}" --version)"
     [[ "$version" = *"commit $commit"* ]] ||
         { echo "FAILED: the newest released program is $version; add that of $commit to RELEASES_DIR" && exit 1; }
     ulimit -S -n hard
-    output="$(cargo test --workspace --test processes -- --ignored released_clusters_upgrade 2>&1)" ||
+    output="$(cargo test --workspace --test processes -- --ignored released_cluster_upgrades 2>&1)" ||
         { echo "$output" && exit 1; }
     # Cargo also succeeds if no test has that name.
     grep -F "ok. 1 passed" <<<"$output" || { echo "$output" && exit 1; }

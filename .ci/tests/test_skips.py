@@ -65,11 +65,12 @@ class Policies(InRun):
             self.assertEqual(self.accepted_by(command), set(), command)
 
     def test_skipped_test_needs_the_probe_that_explains_it(self) -> None:
-        skip = "echo '*** SKIPPED a: ANNULUS_RELEASED does not name b'"
+        skip = "echo '*** SKIPPED a: cannot create a network namespace'"
+        probe = "has_user_namespaces false"
         self.assertEqual(self.accepted_by(skip), set())
         self.assertEqual(self.accepted_by(f"has_released_data || {skip}"), set())
-        self.assertEqual(self.accepted_by(f"has_released_programs || {skip}"), {Policy.ANYTHING})
-        self.assertEqual(self.accepted_by(f"has_released_programs || {skip}; echo '*** SKIPPED c'"), set())
+        self.assertEqual(self.accepted_by(f"{probe} || {skip}"), {Policy.ANYTHING})
+        self.assertEqual(self.accepted_by(f"{probe} || {skip}; echo '*** SKIPPED c'"), set())
 
     def test_explanations_quote_existing_tests(self) -> None:
         for reason in skips.EXPLANATIONS:

@@ -101,9 +101,18 @@ class Selection(unittest.TestCase):
     def test_every_release_step_has_a_rule(self):
         self.assertEqual([step.name for step in RELEASE if not step.paths], [])
 
+    def tier(self, *arguments):
+        with mock.patch("sys.argv", ["run", *arguments]), contextlib.redirect_stdout(io.StringIO()):
+            return cli.steps_of(cli.parse())
+
+    def test_default_tier_is_part_of_the_full_run_which_is_part_of_a_release(self):
+        default, full, released = ({step.name for step in self.tier(*it)} for it in ([], ["full"], ["release"]))
+        self.assertLess({"clippy", "tests", "released-data", "clients-python"}, default)
+        self.assertLessEqual({"extended-processes", "extended-simulation", "clients-faults"}, full - default)
+        self.assertEqual((default - full, full - released), (set(), {"new-seeds"}))
+
     def test_release_without_the_full_run_still_builds_and_upgrades(self):
-        with mock.patch("sys.argv", ["run", "release", "--skip-full-run"]), contextlib.redirect_stdout(io.StringIO()):
-            steps = cli.steps_of(cli.parse())
+        steps = self.tier("release", "--skip-full-run")
         self.assertEqual([step for step in steps if step in STEPS], [BUILD])
         self.assertIn(BY_NAME["upgrade"], steps)
 

@@ -22,7 +22,7 @@ from .progress import Progress
 from .release import SOAK_S, long_steps, soak_step
 from .runner import Lane, Outcome, Result, RunError, Step
 from .skips import Policy
-from .steps import BUILD, QUICK, RELEASE_ONLY, STEPS
+from .steps import BUILD, DEFAULT, QUICK, RELEASE_ONLY, STEPS
 
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or "target")
 LOGS = TARGET / "ci"
@@ -69,23 +69,25 @@ def interrupt(*_: object) -> None:
 
 
 def parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog=".ci/run", description="Without a tier, runs all that a change must pass.")
+    description = "Without a tier, runs the lints, the default tests, the released data and each driver's main suite."
+    parser = argparse.ArgumentParser(prog=".ci/run", description=description)
     tiers = parser.add_subparsers(dest="tier", title="tiers")
     tiers.add_parser("quick", help="formatting, Clippy, the tidy test and the unit tests")
     changed = tiers.add_parser("changed", help="the lints and suites that test the changed paths")
     changed.add_argument("base", nargs="?", help="the commit to compare with [default: origin/main, or else main]")
+    tiers.add_parser("full", help="all lints and suites, including the extended tests")
     only = tiers.add_parser("only", help="the named steps of the full run or of a release")
     only.add_argument("names", nargs="+", metavar="STEP", choices=[step.name for step in (*STEPS, *RELEASE_ONLY)])
-    release = tiers.add_parser("release", help="all checks, a VM, a soak test, new seeds and fuzzing; resumes")
+    release = tiers.add_parser("release", help="the full run, a VM, a soak test, new seeds and fuzzing; resumes")
     release.add_argument("--soak", type=int, default=SOAK_S, metavar="SECONDS", help=f"[default: {SOAK_S}]")
-    release.add_argument("--skip-full-run", action="store_true", help="omit the steps of `.ci/run` without a tier")
+    release.add_argument("--skip-full-run", action="store_true", help="omit the steps of `.ci/run full`")
     for command in parser, *tiers.choices.values():
         command.add_argument("--list", action="store_true", default=argparse.SUPPRESS, help="only print the steps")
     return parser.parse_args(namespace=argparse.Namespace(list=False))
 
 
 def steps_of(arguments: argparse.Namespace) -> list[Step]:
-    steps = list(QUICK if arguments.tier == "quick" else STEPS)
+    steps = list({"quick": QUICK, "full": STEPS}.get(arguments.tier, DEFAULT))
     if arguments.tier == "only":
         steps = [step for step in (*STEPS, *RELEASE_ONLY) if step.name in arguments.names]
     elif arguments.tier == "release":
@@ -93,7 +95,7 @@ def steps_of(arguments: argparse.Namespace) -> list[Step]:
         steps = [step for step in STEPS if step.name != "new-seeds" and not arguments.skip_full_run]
         steps += [*RELEASE_ONLY, soak_step(arguments.soak)]
         if arguments.skip_full_run:
-            print("The steps of the full run are omitted. `.ci/run` must pass with these sources too.")
+            print("The steps of the full run are omitted. `.ci/run full` must pass with these sources too.")
     elif arguments.tier == "changed":
         base = arguments.base or changes.default_base()
         paths = changes.changed_paths(base)
@@ -183,7 +185,7 @@ class Run:
     def record(self, step: Step, outcome: Outcome) -> None:
         if outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
             self.progress.revoke(step)
-        # In other tiers, a filter or ONLY_RELEASES can narrow a step that is not one of the full run.
+        # In other tiers, a filter can narrow a step that is not one of the full run.
         elif outcome is Outcome.PASSED and (self.is_release or step in STEPS):
             if not self.progress.add(step) and self.is_release:
                 raise RunError("the sources changed during the run; run it again to resume")

@@ -16,10 +16,7 @@ MISSING = re.compile(r"\*\*\* MISSING ([^:\n]*)")
 SKIPPED = re.compile(r"\*\*\* SKIPPED.*")
 ADVISORY_DATABASE = "advisory database"
 # The reasons that tests give for a skip, and what the step must then have found missing.
-EXPLANATIONS = {
-    "ANNULUS_RELEASED does not name": "released programs",
-    "cannot create a network namespace": "user namespaces",
-}
+EXPLANATIONS = {"cannot create a network namespace": "user namespaces"}
 
 
 class Policy(enum.Enum):

@@ -1,4 +1,4 @@
-"""The steps of a full run and of a release, and the paths that select each one after a change."""
+"""The steps of each tier, and the paths that select each one after a change."""
 
 from .runner import Lane, Step
 
@@ -7,10 +7,8 @@ def crates(*directories: str) -> tuple[str, ...]:
     return tuple(f"{directory}/{name}" for directory in directories for name in ("*.rs", "*Cargo.toml"))
 
 
-def client_suite(name: str, *paths: str, probe: str = "") -> Step:
-    """`probe` explains the skips of the suite's tests."""
-    command = f"{probe} || true; " if probe else ""
-    command += f'use_releases; tests/clients/run.sh "$built/annulus" {name}'
+def client_suite(name: str, *paths: str) -> Step:
+    command = f'tests/clients/run.sh "$built/annulus" {name}'
     return Step(f"clients-{name}", Lane.MAIN, command, ("tests/clients/*", *paths))
 
 
@@ -93,6 +91,7 @@ PROCESS_MODULES = {
     "tests/without_io_uring.py": ("io_backend",),
 }
 
+# The full run.
 STEPS = (
     Step("format", Lane.FIRST, "cargo fmt --all -- --check", (*RUST, "rustfmt.toml"), needs_build=False),
     BUILD,
@@ -109,7 +108,7 @@ STEPS = (
     ),
     EXTENDED_PROCESSES,
     Step("released-data", Lane.MAIN, "check_released_data", STORAGE),
-    client_suite("python", *WHEEL, probe="has_released_programs"),
+    client_suite("python", *WHEEL),
     client_suite("go", *PROTOCOL, "net/go/*", "docs/using/go.md", *DRIVER_INPUTS),
     client_suite("java", *PROTOCOL, "net/java/*", "docs/using/java.md", *DRIVER_INPUTS),
     client_suite("rust", *RUST_DRIVER, "docs/using/rust.md"),
@@ -212,7 +211,6 @@ RELEASE_ONLY = (
     client_suite("released-rust", *RUST_DRIVER, "net/src/*"),
     client_suite("released-python", *WHEEL),
     *(client_suite(f"released-{driver}", *PROTOCOL, f"net/{driver}/*") for driver in ("go", "java")),
-    Step("intermediate-releases", Lane.MAIN, "ignored_process_tests intermediate_releases", UPGRADE),
     Step(
         "release-ledger",
         Lane.IDLE,
@@ -228,7 +226,21 @@ RELEASE_ONLY = (
     Step("ycsb", Lane.MAIN, 'bench/ycsb/check.sh "$built/annulus"', (*PROTOCOL, "net/java/*", "bench/ycsb/*")),
 )
 
+
+def named(*names: str) -> tuple[Step, ...]:
+    """These steps of the full run, in its order."""
+    order = [step.name for step in STEPS]
+    return tuple(STEPS[index] for index in sorted(map(order.index, names)))
+
+
+# Must end within 45 minutes on two slow cores, of which the first build takes 24.
+DEFAULT = named(
+    *("format", "clippy", "tidy", "rustdoc", "python-lints", "tiers", "licences"),
+    *("build", "tests", "released-data"),
+    *(f"clients-{driver}" for driver in ("python", "go", "java", "rust")),
+)
+
 QUICK = (
-    *(step for step in STEPS if step.name in ("format", "clippy", "tidy")),
+    *named("format", "clippy", "tidy"),
     Step("units", Lane.MAIN, "cargo test --workspace --quiet --lib", needs_build=False),
 )

@@ -1,4 +1,4 @@
-//! A node on a host that refuses io_uring. `.ci/run` also runs other tests of this program under the same filter.
+//! A node on a host that refuses io_uring. `.ci/run full` runs other tests of this program under the same filter.
 
 use crate::support::server::{Setup, load, scratch};
 

@@ -21,7 +21,7 @@ use crate::workload::Mix;
 
 /// The seeds of every scenario that `cargo test` runs.
 pub const DEFAULT_SEEDS: Range<u64> = 19..22;
-/// The further seeds of every scenario that `.ci/run` runs.
+/// The further seeds of every scenario that `.ci/run full` runs.
 pub const EXTENDED_SEEDS: Range<u64> = DEFAULT_SEEDS.end..32;
 
 /// Every scenario: its name, its function, and [`Scenario::feature_seeds`].

@@ -596,7 +596,7 @@ fn sources_have_no_todo_ignore_or_allow() {
     // Compiled into each bench, which uses a part of it: what is unused differs from one to the
     // next, and `expect` would fail where nothing is.
     let shared = ["bench/benches/common/"];
-    // `.ci/run` runs every ignored test. These are the reasons why `cargo test` may leave one out.
+    // `.ci/run full` runs every ignored test. These are the reasons why `cargo test` may leave one out.
     let is_extended_test = |source: &Source, line: usize| {
         let text = source.text.lines().nth(line - 1).unwrap().trim();
         let reason = text.strip_prefix("#[ignore = \"").and_then(|it| it.strip_suffix("\"]"));

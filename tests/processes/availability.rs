@@ -60,7 +60,7 @@ fn operations_succeed_while_a_node_is_stopped_killed_paused_or_full() {
     }
     run(&first, "ns create saved");
     run(&first, "ns create items --items");
-    run(&first, "ns create feed --changes 1h");
+    run(&first, "ns create feed --mode lww --changes 1h");
 
     let check = |name: &str, reason: &str, ready: &[&Server], rows: &[&[Row]]| {
         println!("column {name}");

@@ -131,6 +131,7 @@ fn cache_does_not_block_backups_of_other_namespaces_while_a_node_is_down() {
     let dir = scratch();
     let (target, nodes) =
         (dir.path().join("target"), Nodes::start_with(&dir.path().join("a"), 3, &DEV, &SERVE));
+    let _ = nodes.cli(1, &["status", "--wait"]).expect_code(0);
     let _ = nodes.cli(1, &["ns", "create", "cache", "--n", "1"]).expect_code(0);
     nodes.namespace(1, "default").put(b"order", b"apples").unwrap();
     nodes.stop(3);
@@ -159,6 +160,7 @@ fn backup_under_load_has_exactly_the_earlier_writes() {
     let dir = scratch();
     let (target, nodes) =
         (dir.path().join("target"), Nodes::start_with(&dir.path().join("a"), 3, &DEV, &SERVE));
+    let _ = nodes.cli(1, &["status", "--wait"]).expect_code(0);
     let (stop, done) = (AtomicBool::new(false), [const { AtomicU64::new(0) }; 4]);
     let mut backups = Vec::new();
     std::thread::scope(|scope| {
@@ -422,6 +424,7 @@ fn scheduled_backups_fail_over_to_another_node() {
     let target = dir.path().join("target");
     let serve = [&SERVE[..], &["--backup", text(&target), "--backup-every", "10s"]].concat();
     let nodes = Nodes::start_with(&dir.path().join("a"), 3, &DEV, &serve);
+    let _ = nodes.cli(1, &["status", "--wait"]).expect_code(0);
     schedule::release_slot();
     let count = || std::fs::read_dir(target.join("backups")).map_or(0, Iterator::count);
     eventually("the first backup is made", Duration::from_secs(60), || count() == 1);

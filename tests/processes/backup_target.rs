@@ -14,7 +14,8 @@ use crate::support::bucket::Bucket;
 use crate::support::nodes::free_ports;
 use crate::support::schedule;
 use crate::support::server::{
-    CommandOutput, Server, Setup, annulus, binary, eventually, run_with_input, scratch,
+    CommandOutput, Server, Setup, annulus, binary, eventually, make_default_sloppy, run_with_input,
+    scratch,
 };
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -396,12 +397,15 @@ fn live_ttls_are_restored_and_exported_after_a_clock_was_ahead() {
 #[ignore = "slow"]
 fn live_ttls_are_restored_through_a_node_whose_clock_is_ahead() {
     let dir = scratch();
-    let (first, target) = (cluster(dir.path(), "first"), dir.path().join("target"));
+    let (first, target) = (setup(dir.path(), "first").start(), dir.path().join("target"));
+    // A linearizable write would require both clocks to agree.
+    make_default_sloppy(|arguments| first.cli(arguments));
+    first.namespace().put(b"owner", b"first").unwrap();
     let _ = first.cli(&["put", "lease", "held", "--ttl", "1h"]).expect_code(0);
     let _ = back_up(&first, &target, &[]).expect_code(0);
     let second = setup(dir.path(), "second").with("join", &first.client.to_string()).start();
     eventually("the node has joined", WAIT_TIMEOUT, || first.is_settled(2));
-    let _ = first.cli(&["ns", "create", "copy"]).expect_code(0);
+    let _ = first.cli(&["ns", "create", "copy", "--mode=lww", "--availability=ap"]).expect_code(0);
     let second = second.terminate().0.under(&["env", &clock_ahead(dir.path())]).start();
     second.await_log("the node refuses writes");
     let restore = ["restore", text(&target), "--ns", "default=copy", "--json"];

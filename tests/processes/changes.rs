@@ -209,7 +209,8 @@ fn query(database: &Path, sql: &str) -> BTreeMap<String, String> {
 fn sqlite_mirror_stays_correct_while_nodes_and_the_reader_are_killed() {
     let dir = scratch();
     let nodes = Nodes::start(dir.path(), 3);
-    let create = ["ns", "create", "orders", "--changes", "1h"];
+    // A linearizable feed would not wait for a node that is down.
+    let create = ["ns", "create", "orders", "--mode=lww", "--changes", "1h"];
     create_namespace(|| nodes.cli(1, &create));
     let (database, orders) = (dir.path().join("orders.db"), nodes.namespace(1, "orders"));
     let cursor = || query(&database, "SELECT 'cursor', text FROM cursor");
@@ -475,6 +476,7 @@ fn single_node_refuses_cursors_from_before_the_loss_of_a_drive() {
 fn cluster_refuses_cursors_after_a_rollback_of_all_nodes_or_a_recovery() {
     let dir = scratch();
     let nodes = Nodes::start(dir.path(), 3);
+    let _ = nodes.cli(1, &["status", "--wait"]).expect_code(0);
     let set = ["ns", "set", "default", "--changes", "1h"];
     eventually("the cluster is finalized", PATIENCE, || nodes.cli(1, &set).code == 0);
     let cursor = |nodes: &Nodes| {

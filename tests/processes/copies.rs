@@ -56,6 +56,7 @@ fn write_everywhere(nodes: &[Server], what: &str) {
 fn copies_of_running_nodes_are_refused_without_disruption() {
     let dir = scratch();
     let nodes = found(dir.path());
+    nodes.iter().for_each(Server::await_ready);
     write_everywhere(&nodes, "before");
     let broken = || {
         nodes

@@ -180,6 +180,7 @@ fn peer_connections_outlast_rotations_and_end_after_a_revocation() {
         nodes.iter().map(|node| node.stderr().matches("a certificate has changed").count()).sum()
     };
     eventually("the cluster is settled", Duration::from_secs(60), || rotated[0].is_settled(2));
+    rotated.iter().for_each(Server::await_ready);
     let keys = rotated[0].namespace();
     let before = [renewals(&rotated), renewals(&revoked)];
     // The second rotation drops the secret from the time when the nodes connected.

@@ -55,7 +55,8 @@ fn data_centre_is_unaffected_by_a_distant_or_lost_one() {
     let (dev, serve) =
         (["--dcs", "2", "--wan-delay", "40ms"], ["--durability=periodic", "--partition-bits=11"]);
     let nodes = Nodes::start_with(&dir.path().join("dev"), 6, &dev, &serve);
-    let _ = nodes.cli(1, &["ns", "create", "wide", "--dc", "dc1=3,dc2=3"]).expect_code(0);
+    let create = "ns create wide --dc dc1=3,dc2=3 --mode lww --availability ap --w local --r local";
+    let _ = nodes.cli(1, &Vec::from_iter(create.split(' '))).expect_code(0);
     eventually("all nodes know the namespace", AGREED, || {
         (1..=6)
             .all(|node| nodes.cli(node, &["put", "a", "1", "--ns", "wide", "--w", "all"]).code == 0)

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::drives::{copy_tree, export, fill, on_drives};
 use crate::support::nodes::free_ports;
 use crate::support::schedule::release_slot;
-use crate::support::server::{Server, Setup, create_namespace, eventually, scratch};
+use crate::support::server::{Server, Setup, eventually, scratch};
 use crate::support::volume::Volume;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -166,7 +166,6 @@ fn backup_is_refused_until_the_loss_of_a_majority_is_accepted() {
     let dir = scratch();
     let (root, target) = (dir.path(), path(dir.path(), "backups"));
     let [one, two, node] = start(root, |it| it);
-    create_namespace(|| node.cli(&["ns", "create", "exact", "--mode", "linearizable"]));
     let _ = node.cli(&["backup", &target]).expect_code(0);
     let stopped = [one, two].map(|it| it.terminate().0);
     for drive in ["1/b", "2/b"] {
@@ -179,7 +178,7 @@ fn backup_is_refused_until_the_loss_of_a_majority_is_accepted() {
             .contains("nodes 1, 2 have partitions that have lost a majority")
     });
     let refused = node.cli(&["backup", &target]).expect_code(4).stderr;
-    assert!(refused.contains("linearizable namespace `exact`"), "{refused}");
+    assert!(refused.contains("linearizable namespace `default`"), "{refused}");
     let plan = node.cli(&["recover", "--force", "--yes", "--json"]).expect_code(0);
     let plan: serde_json::Value = serde_json::from_str(plan.text()).unwrap();
     let count = |name| plan["namespaces"][0][name].as_u64().unwrap();

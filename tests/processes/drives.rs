@@ -11,7 +11,9 @@ use annulus_net::wire::Class;
 
 use crate::redis::Client;
 use crate::support::nodes::free_ports;
-use crate::support::server::{Server, Setup, StopOnDrop, create_namespace, eventually, scratch};
+use crate::support::server::{
+    Server, Setup, StopOnDrop, create_namespace, eventually, make_default_sloppy, scratch,
+};
 use crate::support::volume::Volume;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -111,6 +113,7 @@ fn failed_drive_fails_no_request_and_only_its_shards_are_rebuilt() {
         });
     };
     await_health(&node);
+    make_default_sloppy(|arguments| node.cli(arguments));
     create_namespace(|| node.cli(&["ns", "create", "exact", "--mode", "linearizable"]));
     fill(&node, KEYS);
 
@@ -189,7 +192,14 @@ fn check_redis_clients(fault: fn(&Volume), mode: &str) {
             for (node, client) in clients.iter_mut().enumerate() {
                 scope.spawn(move || {
                     for key in (0..60).map(|key| format!("{node}-{key}")) {
-                        client.expect_replies(&format!("INCR {key}"), &format!(":{count}"));
+                        if mode == "lww" {
+                            // This mode refuses INCR. DEL also writes with a condition on the stored value.
+                            let deleted = format!(":{}", u8::from(count > 1));
+                            client.expect_replies(&format!("DEL {key}"), &deleted);
+                            client.expect_replies(&format!("SET {key} {count}"), "+OK");
+                        } else {
+                            client.expect_replies(&format!("INCR {key}"), &format!(":{count}"));
+                        }
                         client.expect_replies(&format!("GET {key}"), bulk);
                         client.expect_replies(&format!("SET other-{key} 1"), "+OK");
                         client.expect_replies(&format!("DEL other-{key}"), ":1");

@@ -145,6 +145,7 @@ fn paused_or_killed_node_fails_at_most_the_in_flight_write() {
     schedule::run_alone();
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 3);
+    let _ = nodes.cli(1, &["status", "--wait"]).expect_code(0);
     // The client is configured with one node, the one that is paused, and learns of the others from
     // its HELLO reply.
     let options = ClientOptions {

@@ -19,7 +19,7 @@ use serde_json::Value;
 
 use crate::support::nodes::free_ports;
 use crate::support::server::{
-    Server, Setup, binary, eventually, last_release, plain_command, scratch,
+    Server, Setup, binary, eventually, last_release, make_default_sloppy, plain_command, scratch,
 };
 
 /// Time for all partitions to complete their moves.
@@ -126,9 +126,12 @@ fn write_and_read(store: &BlockingNamespace, is_over: &AtomicBool, written: &Ato
 fn nodes_join_and_leave_under_load() {
     let dir = scratch();
     let mut first = found(dir.path(), 3);
+    // Linearizable keys do not move while a node is down.
+    make_default_sloppy(|arguments| first[0].cli(arguments));
     // A replica of one namespace that became one of the other was taken to have the data of both.
     let few = ["1", "2"].map(|copies| {
-        let _ = first[0].cli(&["ns", "create", copies, "--n", copies]).expect_code(0);
+        let create = ["ns", "create", copies, "--n", copies, "--mode=lww", "--availability=ap"];
+        let _ = first[0].cli(&create).expect_code(0);
         let few = namespace_of(&[&first[0], &first[1]], copies);
         (0..KEYS).for_each(|key| drop(few.put(format!("key-{key}").as_bytes(), b"v").unwrap()));
         few

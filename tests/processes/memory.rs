@@ -230,6 +230,7 @@ fn fill(Node { server, redis }: &Node) {
     for create in [
         &["data", "--changes", "1h"][..],
         &["chat", "--items"],
+        &["cache", "--mode", "lww"],
         &["redis-0", "--mode", "linearizable"],
     ] {
         let create = [&["ns", "create"][..], create].concat();
@@ -249,7 +250,7 @@ fn fill(Node { server, redis }: &Node) {
         write(&["SET", &key, &value]);
     }
     eventually("all replicas have it", PATIENCE, || {
-        let put = ["put", "short", &value[..30_000], "--ns", "data", "--w", "all"];
+        let put = ["put", "short", &value[..30_000], "--ns", "cache", "--w", "all"];
         server.cli(&put).code == 0
     });
     write(&["HSET", "hash", "field", &value]);
@@ -368,7 +369,7 @@ fn send(raw: &mut Raw, welcome: &Welcome, load: Load) -> u32 {
         Load::Changes => (Outgoing::Changes(&changes), 1),
         Load::Get => (Outgoing::Operation(batch[0]), 2),
         Load::ShortGets => {
-            let Operation::Get(get) = get(namespace, b"short") else { unreachable!() };
+            let Operation::Get(get) = get(id("cache"), b"short") else { unreachable!() };
             (Outgoing::Operation(Operation::Get(Get { level: Level::Count(1), ..get })), 40)
         }
         Load::Batch => (Outgoing::Batch(&batch), 1),

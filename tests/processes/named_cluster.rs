@@ -149,7 +149,8 @@ fn named_node_waits_for_its_volume_and_replaces_itself_on_request() {
     let put = named.succeed(&nodes[0], &["put", "k", "v", "--w", "all", "--json"]);
     assert_eq!(serde_json::from_str::<serde_json::Value>(&put).unwrap()["acks"], 3);
     named.succeed(&nodes[0], &["status", "--wait"]);
-    named.succeed(&nodes[0], &["ns", "create", "cache", "--n", "1"]);
+    // The only replica of a linearizable key would not be replaced without `annulus recover --force`.
+    named.succeed(&nodes[0], &["ns", "create", "cache", "--mode", "lww", "--n", "1"]);
     named.succeed(&nodes[0], &["put", "k", "v", "--w", "all"]);
 
     let setup = nodes.remove(2).kill_nine();

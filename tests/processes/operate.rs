@@ -26,11 +26,15 @@ fn state_of(nodes: &Nodes, id: u32) -> Option<String> {
 fn drained_node_fails_no_request_and_is_not_replaced() {
     let dir = scratch();
     let nodes = Nodes::start_with(&dir.path().join("dev"), 4, &[], &SERVE);
-    let _ = nodes.cli(1, &["ns", "create", "strict", "--availability", "cp"]).expect_code(0);
+    let _ = nodes.cli(1, &["status", "--wait"]).expect_code(0);
+    for (name, availability) in [("sloppy", "ap"), ("strict", "cp")] {
+        let create = ["ns", "create", name, "--mode", "lww", "--availability", availability];
+        let _ = nodes.cli(1, &create).expect_code(0);
+    }
     let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
-        for (worker, namespace) in ["default", "default", "strict", "strict"].iter().enumerate() {
+        for (worker, namespace) in ["default", "default", "sloppy", "strict"].iter().enumerate() {
             let addresses = [1, 2, 3].map(|node| nodes.client_address(node).to_string());
             let (stop, done) = (&stop, &done);
             scope.spawn(move || {
@@ -49,8 +53,9 @@ fn drained_node_fails_no_request_and_is_not_replaced() {
                     let read = keys.read(key.as_bytes(), &ReadOptions::default()).unwrap();
                     // In `ap`, the fourth node may count as a fallback replica. The write and the
                     // read then need not have a replica in common.
-                    let overlaps = written.primary + read.primaries_read > 3;
-                    assert!(overlaps || *namespace == "default", "{written:?} {read:?}");
+                    let overlaps =
+                        *namespace == "default" || written.primary + read.primaries_read > 3;
+                    assert!(overlaps || *namespace == "sloppy", "{written:?} {read:?}");
                     if overlaps {
                         let values: Vec<_> = read.values.iter().map(|it| &it.value).collect();
                         assert_eq!(values, [&number.to_le_bytes()], "{written:?} {read:?}");

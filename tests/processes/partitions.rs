@@ -308,8 +308,8 @@ fn acked_writes_survive_network_faults_and_membership_changes() {
     let rounds = &AtomicU64::new(0);
     let mut scenario = Scenario { hosts: &hosts, nodes, chapters: Vec::new(), rounds };
     eventually("the five know one another", OVER, || scenario.settled(0, 5));
-    scenario.command(&["ns", "create", STRICT, "--n", "5", "--availability", "cp"]);
-    scenario.command(&["ns", "create", LOOSE, "--n", "3", "--availability", "ap"]);
+    scenario.command(&["ns", "create", STRICT, "--n", "5"]);
+    scenario.command(&["ns", "create", LOOSE, "--mode", "lww", "--n", "3", "--availability", "ap"]);
 
     let addresses: Vec<String> =
         (0..INITIAL_NODES).map(|host| format!("{}:7301", hosts.address(host))).collect();

@@ -140,16 +140,14 @@ fn new_cluster_from_a_list_is_balanced_without_a_command() {
     let dir = scratch();
     let mut setups = listed(dir.path());
     setups[4] = setups[4].clone().with("dc", "other");
-    // A node that starts before the others serves, and its data moves.
+    // A node that starts before the others serves no keys. Those that it accepts afterwards survive the moves.
     let first = setups[0].start();
-    let keys = || (0..20).map(|key| format!("key-{key}"));
-    let is_written = |key: &String| first.cli(&["put", key, "v", "--w", "one"]).code == 0;
-    let mut written = Vec::new();
-    eventually("a key is written", SETTLED, || {
-        written = keys().filter(is_written).collect();
-        !written.is_empty()
-    });
+    let _ = first.cli(&["put", "early", "v"]).expect_code(4);
     let others = start_all(&setups[1..]);
+    let written = Vec::from_iter((0..20).map(|key| format!("key-{key}")));
+    for key in &written {
+        eventually("the key is written", SETTLED, || first.cli(&["put", key, "v"]).code == 0);
+    }
     eventually("all partitions have moved", SETTLED, || {
         let mut nodes = others.iter().chain([&first]);
         nodes.all(|it| ring(it)["placement_version"] == 2 && it.is_settled(5))

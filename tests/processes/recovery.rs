@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::support::nodes::free_ports;
 use crate::support::schedule::release_slot;
-use crate::support::server::{Server, Setup, annulus, eventually, scratch};
+use crate::support::server::{Server, Setup, annulus, eventually, make_default_sloppy, scratch};
 use crate::support::site::Site;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -206,6 +206,9 @@ fn node_that_loses_its_disk_right_after_joining_joins_again() {
 fn listed_node_with_an_empty_disk_does_not_count_until_it_has_its_data() {
     let dir = scratch();
     let mut nodes = from_list(dir.path(), 3);
+    // Votes already protect linearizable keys from an empty replica.
+    make_default_sloppy(|arguments| nodes[0].cli(arguments));
+    succeed(&nodes[0], &["status", "--wait"]);
     let (third, second, first) = (nodes.remove(2), nodes.remove(1), nodes.remove(0));
     // The write reaches only the nodes 1 and 3. Node 2 remembers node 3 from its file.
     let (second, _) = second.terminate();
@@ -293,7 +296,7 @@ fn second_lost_disk_of_a_linearizable_partition_is_replaced_only_by_force() {
     let _first = first.start();
     let refusal = second.refusal().stderr;
     assert!(
-        refusal.contains("`locks`") && refusal.contains("annulus recover --force"),
+        refusal.contains("`default`") && refusal.contains("annulus recover --force"),
         "{refusal}"
     );
     let refusal = nodes[0].cli(&["replace", &lost[1].to_string()]).expect_code(1).stderr;

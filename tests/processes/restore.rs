@@ -874,8 +874,8 @@ fn siblings_beyond_the_limit_are_kept_in_a_file_for_import() {
     let nodes = Nodes::start(&dir.path().join("dev"), 2);
     let run = |node, line: &str| nodes.cli(node, &line.split(' ').collect::<Vec<_>>());
     let _ = run(1, "ns create carts --mode siblings --availability cp").expect_code(0);
-    let _ = run(1, "put other v --w all").expect_code(0);
     let _ = run(1, "status --wait").expect_code(0);
+    let _ = run(1, "put other v --w all").expect_code(0);
     // Each node accepts values while the other is stopped.
     let write = |node: u16| {
         for value in 0..33 {

@@ -45,6 +45,7 @@ fn nodes_change_address_and_weight_and_are_replaced() {
         starting.into_iter().map(|it| it.join().unwrap()).collect()
     });
     eventually("the four know one another", SETTLED, || are_up(&nodes[0], 4));
+    nodes.iter().for_each(Server::await_ready);
     let _ = nodes[0].cli(&["put", "boat", "afloat", "--w", "all"]).expect_code(0);
 
     // Members can change once the metadata replicas have connected.

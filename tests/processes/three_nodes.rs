@@ -86,6 +86,7 @@ fn read_from_two_replicas_waits_for_no_timer() {
     schedule::run_alone();
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 3);
+    let _ = nodes.cli(1, &["status", "--wait"]).expect_code(0);
     let keys = nodes.namespace(1, "default");
     keys.put(b"a", b"1").unwrap();
     let mut took: Vec<Duration> = (0..400)
@@ -187,6 +188,7 @@ fn quorum_writes_survive_node_kills_and_pauses() {
     schedule::run_alone();
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 3);
+    let _ = nodes.cli(1, &["status", "--wait"]).expect_code(0);
     let acks = AtomicU64::new(0);
     let mut loads = Vec::new();
     // Each round disturbs one node while another receives the load.
@@ -274,15 +276,16 @@ fn refusals(server: &Server, reason: &str) -> u64 {
 #[ignore = "slow"]
 fn unknown_client_on_the_peer_port_is_refused_and_counted() {
     let dir = scratch();
-    let base = free_ports(3, 1);
-    let server = member(&dir, "one", base, &[base, base + 1, base + 2]).start();
+    let base = free_ports(2, 1);
+    // A node without peers would take the hello of another cluster for a cluster conflict.
+    let both = [base, base + 1];
+    let server = member(&dir, "one", base, &both).restarted().start();
+    let _other = member(&dir, "two", base + 1, &both).start();
     let serves = || {
-        let _ = server.cli(&["put", "k", "v", "--w", "one"]).expect_code(0);
-        assert_eq!(server.cli(&["get", "k", "--r", "one"]).expect_code(0).stdout, b"v");
+        let _ = server.cli(&["put", "k", "v"]).expect_code(0);
+        assert_eq!(server.cli(&["get", "k"]).expect_code(0).stdout, b"v");
     };
-    eventually("a member that hears from no other goes on alone", Duration::from_secs(20), || {
-        server.cli(&["put", "k", "v", "--w", "one"]).code == 0
-    });
+    eventually("the nodes serve", AGREED, || server.cli(&["put", "k", "v"]).code == 0);
     serves();
     let counted = |reason: &str, send: &dyn Fn(&mut Raw)| {
         let before = refusals(&server, reason);

@@ -18,12 +18,13 @@ fn run(scenario: &RedisScenario) -> Vec<Call> {
     scenario.run().unwrap_or_else(|found| panic!("{found}"))
 }
 
-/// Running nodes without faults. They have one shard, because the simulation refuses some messages between shards.
-fn start(nodes: u32, redis: RedisOptions) -> SimCluster {
-    start_with(nodes, redis, |_| {})
+/// Selects the last format version in which an `lww` database with several replicas accepts INCR and WATCH.
+fn accept_inexact_conditions(options: &mut ClusterOptions) {
+    (options.finalized, options.older_format) = (false, 6);
 }
 
-fn start_with(nodes: u32, redis: RedisOptions, adjust: fn(&mut ClusterOptions)) -> SimCluster {
+/// Running nodes without faults. They have one shard, because the simulation refuses some messages between shards.
+fn start(nodes: u32, redis: RedisOptions) -> SimCluster {
     let mix = CallMix {
         targets: Vec::new(),
         levels: vec![Level::Default],
@@ -34,7 +35,9 @@ fn start_with(nodes: u32, redis: RedisOptions, adjust: fn(&mut ClusterOptions)) 
         deadline_ms: (2_000, 2_000),
     };
     let mut options = ClusterOptions::plain(1, nodes, mix);
-    adjust(&mut options);
+    if nodes > 1 && redis.mode == Some(Mode::Lww) {
+        accept_inexact_conditions(&mut options);
+    }
     let mut cluster = SimCluster::new(&options);
     cluster.serve_redis(redis);
     (0..nodes).for_each(|node| cluster.start(node));
@@ -116,7 +119,7 @@ fn same_seed_gives_the_same_calls() {
     assert_eq!(run(&scenario), run(&scenario));
 }
 
-/// The manual states that this mode can lose updates when a node pauses or is cut off.
+/// Until a cluster refuses their conditions, databases of this mode can lose updates when a node pauses or is cut off.
 #[test]
 #[ignore = "slow"]
 fn checker_finds_the_lost_updates_of_last_write_wins() {
@@ -124,6 +127,8 @@ fn checker_finds_the_lost_updates_of_last_write_wins() {
         let mut scenario = RedisScenario::draw(seed);
         // An update is lost only if two clients meet on one key during a fault.
         (scenario.redis.mode, scenario.redis.keys) = (Some(Mode::Lww), 1);
+        accept_inexact_conditions(&mut scenario.cluster.options);
+        scenario.cluster.finalizations = 0;
         scenario.redis.pause_nanos_max /= 2;
         scenario.cluster.severity.fault_count = 10;
         let losses = ["two increments returned one value", "an acknowledged write is lost"];
@@ -223,7 +228,7 @@ fn watch_notices_a_key_that_one_change_creates_and_deletes() {
     }
 }
 
-/// One node and three, finalized, in both modes. The first node has a connection, and the last node has another.
+/// One node and three, in both modes. The first node has a connection, and the last node has another.
 fn each_cluster(mut test: impl FnMut(&mut SimCluster, ConnectionKey, ConnectionKey)) {
     for (nodes, mode) in
         [1, 3].into_iter().flat_map(|it| [(it, Mode::Lww), (it, Mode::Linearizable)])
@@ -231,7 +236,7 @@ fn each_cluster(mut test: impl FnMut(&mut SimCluster, ConnectionKey, ConnectionK
         println!("{nodes} nodes, {mode:?}");
         let mut options = RedisOptions::default();
         options.mode = Some(mode);
-        let cluster = &mut start_with(nodes, options, |it| it.finalized = true);
+        let cluster = &mut start(nodes, options);
         let (one, other) = (cluster.connect_redis(0), cluster.connect_redis(nodes - 1));
         assert_eq!(last_reply(cluster, one, "GET k"), Reply::Null);
         test(cluster, one, other);

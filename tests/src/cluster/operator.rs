@@ -17,7 +17,7 @@ use annulus_node::ConnectionKey;
 use annulus_node::commands::recovery::{Recover, RecoveryPlan};
 use annulus_node::commands::{Command, Named, NsChange};
 use annulus_node::metadata::member_commands::RECOVER;
-use annulus_node::metadata::namespaces::{Schema, Settings};
+use annulus_node::metadata::namespaces::{Mode, Schema, Settings};
 
 use super::client::ClientAction;
 use super::{LWW, users};
@@ -217,7 +217,8 @@ impl Operator {
                 // Each replication factor has a placement group, which is freed when its last
                 // namespace is dropped.
                 let n = Some([3, 3, 1, 2, 4][self.rng.index(5)]);
-                let settings = Settings { n, ..Settings::default() };
+                // A linearizable namespace with few replicas would make the cluster refuse to replace a node.
+                let settings = Settings { n, mode: Some(Mode::Lww), ..Settings::default() };
                 let create = Command::NsCreate(NsChange { name: name.clone(), settings });
                 (create.name(), create.arguments())
             }

@@ -243,7 +243,7 @@ fn replicas_need_nodes_in_their_data_centre() {
     let mut schema = Schema::new(Compression::None).founded(map);
     let to = |dc: &str| Settings {
         dc: Some(BTreeMap::from([("a".to_owned(), 2), (dc.to_owned(), 1)])),
-        ..Settings::default()
+        ..Settings::sloppy()
     };
     let refused = schema.create("far", &to("c"), Compression::None).unwrap_err().to_string();
     assert!(refused.contains("data centre `c`"), "{refused}");

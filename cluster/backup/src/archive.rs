@@ -62,15 +62,17 @@ impl GapEnd {
     }
 }
 
-/// Rotates the journals of all nodes and stores the ended ones.
+/// Rotates the journals of all nodes and stores the ended ones. `before_visible` runs after the journals have ended, and
+/// before a restore can find them.
 pub(super) fn step<'a>(
     connector: &'a Connector,
     target: &'a Target,
     cluster: &'a ClusterInfo,
     author: Author,
     rate: Option<u64>,
+    before_visible: LocalBoxFuture<'a, ()>,
 ) -> LocalBoxFuture<'a, Result<GapEnd>> {
-    Box::pin(store_next(connector, target, cluster, author, rate))
+    Box::pin(store_next(connector, target, cluster, author, rate, before_visible))
 }
 
 async fn store_next(
@@ -79,6 +81,7 @@ async fn store_next(
     cluster: &ClusterInfo,
     author: Author,
     rate: Option<u64>,
+    before_visible: LocalBoxFuture<'_, ()>,
 ) -> Result<GapEnd> {
     let reached = reach(connector).await?;
     if !reached.outdated.is_empty() {
@@ -156,6 +159,7 @@ async fn store_next(
     let is_complete = !has_gap && interval.is_complete();
     document.link = Some(link);
     document.set_interval(interval);
+    before_visible.await;
     check_unchanged(target, cluster, last_entry.as_ref()).await?;
     heads::store(target, ARCHIVE, heads::ARCHIVE_HEAD, &document).await?;
 

@@ -204,23 +204,25 @@ impl Plan {
                 // The previous archiver no longer renews the journals.
                 cluster.archived.iter().for_each(|it| self.connector.session.lease(&it.series));
             })?;
+            // Within the step, so that the users are known for every time that can be restored.
+            let mut recorded = Ok(());
+            let record_users = async {
+                if self.options.users {
+                    recorded = self.record_users(&cluster, marker.author()).await;
+                }
+            };
             let step = archive::step(
                 &self.connector,
                 &self.target,
                 &cluster,
                 marker.author(),
                 self.options.rate,
+                Box::pin(record_users),
             );
             let stepped = self.connector.session.unless_stopped(step).await;
             // While the archive fails, a further backup would not be continued either.
             unbroken_from.replace(stepped.clone().ok());
-            stepped?;
-            // After the step, so that the users are known for every time that can be restored.
-            if self.options.users {
-                let recording = self.record_users(&cluster, marker.author());
-                self.connector.session.unless_stopped(recording).await?;
-            }
-            Ok(Archiver::ThisProcess)
+            stepped.and(recorded).map(|()| Archiver::ThisProcess)
         })
     }
 

@@ -1,6 +1,6 @@
 //! The changes of users between backups, so that a point-in-time restore does not bring back removed secrets.
 //!
-//! The archiver fetches the users after each step. If they have changed, it stores all of them as
+//! The archiver fetches the users in each step. If they have changed, it stores all of them as
 //! `users/CLUSTER/TIME.json`, where `TIME` is that of the fetch in hexadecimal microseconds since 2024. Each record names
 //! the previous one, and a head names the last, so a missing record is noticed. A node that stops adds its users to its
 //! stop, because no further step may follow.

@@ -256,7 +256,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 let client = &mut session.client;
                 (client.is_resp3, client.database, client.user) = (false, 0, None);
                 client.name.clear();
-                session.tracking = None;
+                (session.tracking, session.is_watch_refused) = (None, false);
                 (session.transaction, session.watched) = (None, Vec::new());
                 Ok("RESET")
             }
@@ -264,7 +264,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 Err("ERR MULTI calls can not be nested")
             }
             Verb::Multi => {
-                session.transaction = Some(Transaction::default());
+                let transaction = session.transaction.insert(Transaction::default());
+                transaction.is_broken = std::mem::take(&mut session.is_watch_refused);
                 Ok("OK")
             }
             Verb::Discard => match session.transaction.take() {
@@ -276,6 +277,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             },
             Verb::Unwatch => {
                 session.watched.clear();
+                session.is_watch_refused = false;
                 Ok("OK")
             }
             Verb::Readonly | Verb::Readwrite => Ok("OK"),
@@ -311,6 +313,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Err(what) => return refuse(session, out, &what.to_string()),
         };
         if let Err(what) = self.check_exact(namespace) {
+            session.is_watch_refused = true;
             return refuse(session, out, &what.to_string());
         }
         if let Some(outcome) = quota::check_watch(self, session, out) {

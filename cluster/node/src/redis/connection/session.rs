@@ -230,6 +230,8 @@ pub(crate) struct RedisSession {
     pub(crate) replay: VecDeque<Replay>,
     pub(crate) transaction: Option<Transaction>,
     pub(crate) watched: Vec<Watched>,
+    /// WATCH was refused as inexact. The next transaction may have been sent already, and must not run without it.
+    pub(crate) is_watch_refused: bool,
     /// The ID that a command has just given a namespace: what follows waits until this shard knows it.
     pub(crate) awaited: Option<NamespaceId>,
     /// Why the database could not be made: the reply to the command that needs it.

@@ -335,8 +335,11 @@ const SECOND: u64 = 1_000_000_000;
 
 /// A cluster without faults whose clients use namespaces of every mode, with strict quorums and long deadlines.
 fn healthy_options(seed: u64, nodes: u32, spares: u32) -> ClusterOptions {
-    let target =
-        |namespace| Target { namespace, keys: 60, weights: [3, 8, 1, 1, 1], ttl_one_in: 0 };
+    let target = |namespace| {
+        // While the only replica of an `lww` key moves, its conditions are refused.
+        let conditions = u64::from(namespace != FEW);
+        Target { namespace, keys: 60, weights: [3, 8, 1, conditions, conditions], ttl_one_in: 0 }
+    };
     let mix = CallMix {
         targets: [LWW, SIBLINGS, REGISTERS, FEW].map(target).to_vec(),
         levels: vec![Level::Default],

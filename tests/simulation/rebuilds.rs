@@ -745,7 +745,7 @@ fn local_write_reaches_the_data_centre_of_its_client_if_a_damaged_replica_forwar
         cluster.serve_redis(RedisOptions::default());
         cluster.start_in_turn();
         cluster.drive(5 * SECOND);
-        let create = r#"{"name":"redis-0","settings":{"mode":"lww","dc":{"dc":2,"far":2}}}"#;
+        let create = r#"{"name":"redis-0","settings":{"mode":"lww","dc":{"dc":2,"far":2},"w":"local","r":"local","availability":"ap"}}"#;
         cluster.change_members("ns.create", create.to_owned());
         cluster.drive(5 * SECOND);
         let database = cluster.schemas()[0].by_name("redis-0").expect("it was created").id;
@@ -763,7 +763,7 @@ fn local_write_reaches_the_data_centre_of_its_client_if_a_damaged_replica_forwar
 
         let before = cluster.shard(neighbour, 0).seen(partition);
         (0..4).for_each(|node| cluster.network().slow_down(node, neighbour, MS / 20));
-        assert_eq!(cluster.call_redis(far, &[vec!["INCR", "counter"]]), [Reply::Integer(2)]);
+        assert_eq!(cluster.call_redis(far, &[vec!["DEL", "counter"]]), [Reply::Integer(1)]);
         assert!(!before.covers(&cluster.shard(neighbour, 0).seen(partition)), "node {damaged}");
     }
 }

@@ -23,7 +23,7 @@ use annulus_net::wire::{Operation, Status, WriteOptions};
 use annulus_node::commands::{Command, ItemsCreation, Named, NsChange};
 use annulus_node::metadata::compression::Compression;
 use annulus_node::metadata::member_commands::JOIN;
-use annulus_node::metadata::namespaces::{Mode, Schema, Settings};
+use annulus_node::metadata::namespaces::{Availability, Mode, Schema, Settings};
 use futures_util::future::LocalBoxFuture;
 
 use self::missing_nodes::{copy_without_missing_nodes, follow_without_missing_nodes};
@@ -553,7 +553,8 @@ async fn expect_refusals(session: &mut Session, status: Status) -> Outcome {
 
 async fn namespace_changes(mut session: Session, _: Before) -> Outcome {
     let (name, keys) = ("created".to_owned(), keys("new", KEYS));
-    let settings = Settings { n: Some(3), ..Settings::default() };
+    let settings =
+        Settings { n: Some(3), availability: Some(Availability::Ap), ..Settings::default() };
     let create = Command::NsCreate(NsChange { name: name.clone(), settings });
     let id = run_command(&mut session, &create).await?["id"].as_u64();
     let id = id.and_then(|id| u32::try_from(id).ok());

@@ -3,14 +3,14 @@
 //! Invariant: each only calls its successor, and no code of the workspace calls them. A renamed type, constant or
 //! module keeps a hidden `pub use` at its released path instead.
 
-use annulus_engine::model::{HostClocks, Instant, PartitionId, Timestamp, Token, WallMicros};
+use annulus_engine::model::{HostClocks, Instant, PartitionId, Timestamp, WallMicros};
 
 use crate::anti_entropy::{PeerShard, Tracking};
 use crate::clock::{ClockAssessment, ClockMonitor, Moment};
 use crate::consensus::{Ballot, Recall};
 use crate::coordinator::{Health, PeerStatus};
 use crate::hints::HintQuota;
-use crate::linearizable::{AcceptedState, Kept, KeyOp, Memory, Promises, Step};
+use crate::linearizable::{AcceptedState, Kept, KeyOp, Memory, Step};
 use crate::map::{ClusterMap, PartitionPlacement};
 use crate::member::NodeId;
 use crate::membership::{Membership, Output};
@@ -83,19 +83,6 @@ impl HintQuota {
     #[deprecated(note = "renamed to `poll_broadcast`")]
     pub fn poll_tell(&mut self, now: Instant) -> Option<bool> {
         self.poll_broadcast(now)
-    }
-}
-
-impl Promises {
-    /// Former name of [`Self::prepare`].
-    #[deprecated(note = "renamed to `prepare`")]
-    pub fn ask(
-        &mut self,
-        token: Token,
-        ballot: Timestamp,
-        proposer: NodeId,
-    ) -> Result<(), Timestamp> {
-        self.prepare(token, ballot, proposer)
     }
 }
 

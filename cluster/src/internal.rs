@@ -4,6 +4,7 @@ pub use crate::coordinator::in_flight::{InFlight, Step};
 pub use crate::linearizable::batch::{
     BatchProposer, BatchedWrite, Fate, IDS_PER_WRITE, Rounds, WriteSet, may_batch, positions,
 };
+pub use crate::linearizable::key_token::KeyToken;
 pub use crate::linearizable::proposer::clocks::{
     ClockRange, ClockUse, START_LEAD_US_MAX, starts_too_early,
 };

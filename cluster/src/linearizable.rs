@@ -53,6 +53,7 @@ pub mod acceptor;
 pub(crate) mod batch;
 #[doc(hidden)]
 pub mod expiry;
+pub(crate) mod key_token;
 mod latest;
 mod offer;
 pub mod once;

@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use annulus_engine::model::partition_table::PartitionTable;
 use annulus_engine::model::{PartitionId, RecordRef, Timestamp, Token, TokenRange};
 
+use super::key_token::KeyToken;
 use super::latest::Latest;
 use super::offer::RetryWindow;
 use crate::member::NodeId;
@@ -55,7 +56,7 @@ struct Floors {
     purged: Timestamp,
 }
 
-/// The ballots that a shard has promised for its keys. By token: keys with the same token share their promises.
+/// The ballots that a shard has promised for its keys.
 #[derive(Clone, Debug)]
 pub struct Promises {
     partition_bits: u32,
@@ -68,8 +69,8 @@ pub struct Promises {
     /// No further ballot up to this is promised. Unlike the floors, it does not hold back late records.
     retired: Timestamp,
     held: Latest<Promise>,
-    /// The range that is being rebuilt, and the tokens in it that were granted since it was fenced.
-    watch: Option<(TokenRange, BTreeSet<Token>)>,
+    /// The range that is being rebuilt, and the keys in it that were granted since it was fenced.
+    watch: Option<(TokenRange, BTreeSet<KeyToken>)>,
     retry_window: RetryWindow,
 }
 
@@ -111,8 +112,8 @@ impl Promises {
     /// The proposer to which the key's ballots are promised beyond this timestamp.
     #[doc(hidden)]
     #[must_use]
-    pub fn reserved_for(&self, token: Token, after: Timestamp) -> Option<NodeId> {
-        self.held.get(token).filter(|it| it.ballot > after).map(|it| it.proposer)
+    pub fn reserved_for(&self, key: KeyToken, after: Timestamp) -> Option<NodeId> {
+        self.held.get(key).filter(|it| it.ballot > after).map(|it| it.proposer)
     }
 
     /// Refuses ballots of a partition up to `floor` from here on.
@@ -148,12 +149,12 @@ impl Promises {
     /// The ballot that was promised; nothing changed.
     pub fn prepare(
         &mut self,
-        token: Token,
+        key: KeyToken,
         ballot: Timestamp,
         proposer: NodeId,
     ) -> Result<(), Timestamp> {
-        self.check_new(token, ballot, proposer)?;
-        self.put(token, Promise { ballot, proposer, from: ballot, is_granted: false });
+        self.check_new(key, ballot, proposer)?;
+        self.put(key, Promise { ballot, proposer, from: ballot, is_granted: false });
         Ok(())
     }
 
@@ -166,17 +167,17 @@ impl Promises {
     #[inline]
     pub fn admit_offer(
         &mut self,
-        token: Token,
+        key: KeyToken,
         ballot: Timestamp,
         proposer: NodeId,
     ) -> Result<(), Timestamp> {
-        self.check_new(token, ballot, proposer)?;
+        self.check_new(key, ballot, proposer)?;
         // A delayed offer would bring back a key whose later tombstone is purged.
-        if ballot <= self.purged_max && ballot <= self.purged_of(token) {
-            return Err(self.purged_of(token));
+        if ballot <= self.purged_max && ballot <= self.purged_of(key.in_partition()) {
+            return Err(self.purged_of(key.in_partition()));
         }
         if self.watch.is_some() {
-            self.note_watched(token);
+            self.note_watched(key);
         }
         Ok(())
     }
@@ -185,7 +186,7 @@ impl Promises {
     #[doc(hidden)]
     #[inline]
     pub fn accepted_record(&mut self, record: &RecordRef<'_>, proposer: NodeId, until: Timestamp) {
-        self.accepted(record.token, record.timestamp, proposer, until);
+        self.accepted(KeyToken::of(record), record.timestamp, proposer, until);
         self.retry_window.note(record);
     }
 
@@ -193,7 +194,7 @@ impl Promises {
     #[doc(hidden)]
     #[inline]
     pub fn merged_record(&mut self, record: &RecordRef<'_>) {
-        self.merged(record.token, record.timestamp);
+        self.merged(KeyToken::of(record), record.timestamp);
         self.retry_window.note(record);
     }
 
@@ -208,12 +209,12 @@ impl Promises {
     /// Grants a ballot: what the key holds, including everything that the log had accepted, is below it and
     /// is sent with the promise. `false` if a greater one was requested meanwhile.
     #[must_use]
-    pub fn grant(&mut self, token: Token, ballot: Timestamp) -> bool {
-        match self.held.get_mut(token) {
+    pub fn grant(&mut self, key: KeyToken, ballot: Timestamp) -> bool {
+        match self.held.get_mut(key) {
             Some(promise) if promise.ballot == ballot && promise.from == ballot => {
                 promise.is_granted = true;
                 if self.watch.is_some() {
-                    self.note_watched(token);
+                    self.note_watched(key);
                 }
                 true
             }
@@ -224,42 +225,41 @@ impl Promises {
     /// Whether to accept a record with this ballot from the proposer. Once the log has it, call
     /// [`Promises::accepted`].
     #[must_use]
-    pub fn accepts(&self, token: Token, ballot: Timestamp, proposer: NodeId) -> bool {
-        self.held.get(token).is_some_and(|promise| promise.accepts(ballot, proposer))
+    pub fn accepts(&self, key: KeyToken, ballot: Timestamp, proposer: NodeId) -> bool {
+        self.held.get(key).is_some_and(|promise| promise.accepts(ballot, proposer))
     }
 
     /// Whether a record that is not known to be chosen may be merged into the replica. One that is promised
     /// to its proposer is a late ACCEPT.
     #[must_use]
-    pub fn may_merge(&self, token: Token, timestamp: Timestamp, proposer: NodeId) -> bool {
-        self.check_above(token, timestamp, proposer).is_ok()
-            || self.accepts(token, timestamp, proposer)
+    pub fn may_merge(&self, key: KeyToken, timestamp: Timestamp, proposer: NodeId) -> bool {
+        self.check_above(key, timestamp, proposer).is_ok() || self.accepts(key, timestamp, proposer)
     }
 
     /// The log has an accepted record. Promises further ballots up to `until` to its proposer; none if that
     /// is not above it.
     pub fn accepted(
         &mut self,
-        token: Token,
+        key: KeyToken,
         ballot: Timestamp,
         proposer: NodeId,
         until: Timestamp,
     ) {
         if until > ballot {
             let from = Timestamp(ballot.0 + 1);
-            self.put(token, Promise { ballot: until, proposer, from, is_granted: true });
+            self.put(key, Promise { ballot: until, proposer, from, is_granted: true });
         } else {
-            self.merged(token, ballot);
+            self.merged(key, ballot);
         }
     }
 
     /// The log has a record: ballots up to it are no longer accepted, which ends a promise that is not above
     /// it.
-    pub fn merged(&mut self, token: Token, timestamp: Timestamp) {
-        let Some(promise) = self.held.get_mut(token) else { return };
+    pub fn merged(&mut self, key: KeyToken, timestamp: Timestamp) {
+        let Some(promise) = self.held.get_mut(key) else { return };
         promise.from = promise.from.max(Timestamp(timestamp.0.saturating_add(1)));
         if promise.from > promise.ballot {
-            self.held.take(token);
+            self.held.take(key);
         }
     }
 
@@ -268,7 +268,8 @@ impl Promises {
         self.held.values_mut().for_each(|promise| promise.is_granted = false);
     }
 
-    /// Refuses the ballots up to `floor` in a range of one partition, even those that were promised.
+    /// Refuses the ballots up to `floor` in a range of one partition, even those that were promised. An item is in the
+    /// range if its group is.
     #[doc(hidden)]
     pub fn fence(&mut self, range: TokenRange, floor: Timestamp) {
         self.raise(range.first.partition(self.partition_bits), floor);
@@ -292,13 +293,13 @@ impl Promises {
     /// will not be granted either, because its read may miss the record that the caller now stores.
     #[doc(hidden)]
     #[must_use]
-    pub fn keep_unpromised(&mut self, token: Token) -> bool {
+    pub fn keep_unpromised(&mut self, token: Token, key: KeyToken) -> bool {
         let is_unpromised = self
             .watch
             .as_ref()
-            .is_some_and(|(range, granted)| range.contains(token) && !granted.contains(&token));
-        if is_unpromised && let Some(ballot) = self.held.get(token).map(|it| it.ballot) {
-            self.held.take(token);
+            .is_some_and(|(range, granted)| range.contains(token) && !granted.contains(&key));
+        if is_unpromised && let Some(ballot) = self.held.get(key).map(|it| it.ballot) {
+            self.held.take(key);
             self.raise(token.partition(self.partition_bits), ballot);
         }
         is_unpromised
@@ -311,9 +312,9 @@ impl Promises {
     }
 
     #[cold]
-    fn note_watched(&mut self, token: Token) {
-        if let Some((_, granted)) = self.watch.as_mut().filter(|it| it.0.contains(token)) {
-            granted.insert(token);
+    fn note_watched(&mut self, key: KeyToken) {
+        if let Some((_, granted)) = self.watch.as_mut().filter(|it| key.may_be_in(it.0)) {
+            granted.insert(key);
         }
         self.watch.take_if(|it| it.1.len() > PROMISES_MAX);
     }
@@ -333,35 +334,35 @@ impl Promises {
     /// Fails with the greatest ballot that is refused to the proposer, unless `ballot` is above it.
     fn check_above(
         &self,
-        token: Token,
+        key: KeyToken,
         ballot: Timestamp,
         proposer: NodeId,
     ) -> Result<(), Timestamp> {
-        let held = self.held.get(token);
+        let held = self.held.get(key);
         let held = held.map_or(Timestamp::ZERO, |promise| promise.against(proposer));
         if ballot > held.max(self.floor_max) {
             return Ok(());
         }
-        let promised = self.floor_of(token).max(held);
+        let promised = self.floor_of(key.in_partition()).max(held);
         if ballot > promised { Ok(()) } else { Err(promised) }
     }
 
     #[inline]
     fn check_new(
         &self,
-        token: Token,
+        key: KeyToken,
         ballot: Timestamp,
         proposer: NodeId,
     ) -> Result<(), Timestamp> {
-        self.check_above(token, ballot, proposer)?;
+        self.check_above(key, ballot, proposer)?;
         if ballot > self.retired { Ok(()) } else { Err(self.retired) }
     }
 
-    fn put(&mut self, token: Token, promise: Promise) {
-        let (place, evicted) = self.held.put(token, || promise);
+    fn put(&mut self, key: KeyToken, promise: Promise) {
+        let (place, evicted) = self.held.put(key, || promise);
         let before = std::mem::replace(place, promise);
         if let Some(oldest) = evicted {
-            self.raise(oldest.partition(self.partition_bits), before.ballot);
+            self.raise(oldest.in_partition().partition(self.partition_bits), before.ballot);
         }
     }
 
@@ -373,8 +374,10 @@ impl Promises {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::linearizable::key_token::tests::twins;
 
-    const T: Token = Token(7);
+    const TOKEN: Token = Token(7);
+    const T: KeyToken = KeyToken::raw(TOKEN.0);
     const P: NodeId = NodeId(1);
     const Q: NodeId = NodeId(2);
 
@@ -399,12 +402,12 @@ mod tests {
 
     #[test]
     fn record_stored_behind_the_fence_voids_a_ballot_that_is_only_prepared() {
-        let (mut promises, other) = (promises(), Token(8));
-        promises.begin_watch(TokenRange { first: T, last: other });
+        let (mut promises, other) = (promises(), KeyToken::raw(8));
+        promises.begin_watch(TokenRange { first: TOKEN, last: Token(8) });
         promises.prepare(T, Timestamp(20), P).unwrap();
         promises.prepare(other, Timestamp(21), P).unwrap();
-        assert!(promises.grant(other, Timestamp(21)) && !promises.keep_unpromised(other));
-        assert!(promises.keep_unpromised(T) && !promises.grant(T, Timestamp(20)));
+        assert!(promises.grant(other, Timestamp(21)) && !promises.keep_unpromised(Token(8), other));
+        assert!(promises.keep_unpromised(TOKEN, T) && !promises.grant(T, Timestamp(20)));
         assert_eq!(promises.prepare(T, Timestamp(20), P), Err(Timestamp(20)));
         assert!(promises.accepts(other, Timestamp(21), P));
     }
@@ -427,15 +430,45 @@ mod tests {
     #[test]
     fn offer_must_exceed_promises_and_the_purge_floor_and_ends_lower_promises() {
         let mut promises = promises();
-        promises.purge(T.partition(3), Timestamp(15));
+        promises.purge(TOKEN.partition(3), Timestamp(15));
         assert_eq!(promises.admit_offer(T, Timestamp(15), P), Err(Timestamp(15)));
-        assert_eq!(promises.admit_offer(Token(u64::MAX), Timestamp(15), P), Ok(()));
-        promises.begin_watch(TokenRange { first: T, last: T });
+        assert_eq!(promises.admit_offer(KeyToken::raw(u64::MAX), Timestamp(15), P), Ok(()));
+        promises.begin_watch(TokenRange { first: TOKEN, last: TOKEN });
         promises.prepare(T, Timestamp(20), Q).unwrap();
         assert_eq!(promises.admit_offer(T, Timestamp(19), P), Err(Timestamp(20)));
         assert_eq!(promises.admit_offer(T, Timestamp(21), P), Ok(()));
         promises.accepted(T, Timestamp(21), P, Timestamp(21));
-        assert!(!promises.grant(T, Timestamp(20)) && !promises.keep_unpromised(T));
+        assert!(!promises.grant(T, Timestamp(20)) && !promises.keep_unpromised(TOKEN, T));
+    }
+
+    #[test]
+    fn promise_outlasts_the_writes_of_another_key_with_its_token() {
+        for (_, [key, twin]) in twins() {
+            let mut promises = promises();
+            promises.prepare(key, Timestamp(20), P).unwrap();
+            assert!(promises.grant(key, Timestamp(20)));
+            promises.admit_offer(twin, Timestamp(30), Q).unwrap();
+            promises.accepted(twin, Timestamp(30), Q, Timestamp(30));
+            assert_eq!(promises.admit_offer(key, Timestamp(15), Q), Err(Timestamp(20)));
+            assert!(promises.accepts(key, Timestamp(20), P));
+        }
+    }
+
+    #[test]
+    fn fence_covers_every_key_of_a_token_and_the_watch_tells_them_apart() {
+        for (token, keys) in twins() {
+            let mut promises = promises();
+            for (key, ballot) in keys.into_iter().zip([Timestamp(20), Timestamp(21)]) {
+                promises.prepare(key, ballot, P).unwrap();
+                assert!(promises.grant(key, ballot));
+            }
+            let floor = promises.begin_watch(TokenRange { first: token, last: token });
+            assert_eq!(floor, Timestamp(21));
+            assert!(!promises.accepts(keys[0], Timestamp(20), P));
+            assert!(!promises.accepts(keys[1], Timestamp(21), P));
+            promises.admit_offer(keys[0], Timestamp(30), Q).unwrap();
+            assert_eq!(keys.map(|key| promises.keep_unpromised(token, key)), [false, true]);
+        }
     }
 
     #[test]
@@ -459,7 +492,7 @@ mod tests {
             let floors = (promises.floor_of(token), promises.purged_of(token));
             assert_eq!(floors, (Timestamp(30), Timestamp(20)));
         }
-        assert_eq!(promises.floor_of(T), Timestamp(10));
+        assert_eq!(promises.floor_of(TOKEN), Timestamp(10));
         assert!(promises.grant(T, Timestamp(40)));
     }
 
@@ -467,14 +500,14 @@ mod tests {
     fn evicted_promises_stay_in_force() {
         let mut promises = promises().with_most(2);
         for (token, ballot) in [(1, 20), (2, 30), (3, 40)] {
-            promises.prepare(Token(token), Timestamp(ballot), P).unwrap();
+            promises.prepare(KeyToken::raw(token), Timestamp(ballot), P).unwrap();
         }
         assert_eq!((promises.len(), promises.floor_of(Token(1))), (2, Timestamp(20)));
-        assert!(!promises.grant(Token(1), Timestamp(20)));
-        assert_eq!(promises.prepare(Token(1), Timestamp(20), P), Err(Timestamp(20)));
+        assert!(!promises.grant(KeyToken::raw(1), Timestamp(20)));
+        assert_eq!(promises.prepare(KeyToken::raw(1), Timestamp(20), P), Err(Timestamp(20)));
         // Another partition is not affected.
         assert_eq!(promises.floor_of(Token(u64::MAX)), Timestamp(10));
-        assert_eq!(promises.prepare(Token(u64::MAX), Timestamp(11), P), Ok(()));
+        assert_eq!(promises.prepare(KeyToken::raw(u64::MAX), Timestamp(11), P), Ok(()));
     }
 
     #[test]
@@ -513,16 +546,19 @@ mod tests {
     #[test]
     fn fence_voids_the_promises_of_its_range_and_the_watch_notices_later_ones() {
         let (mut promises, range) =
-            (Promises::new(0, Timestamp(10)), TokenRange { first: T, last: T });
-        let (outside, late) = (Token(T.0 + 1), Timestamp(30));
+            (Promises::new(0, Timestamp(10)), TokenRange { first: TOKEN, last: TOKEN });
+        let (outside, late) = (KeyToken::raw(1 << 45), Timestamp(30));
         for token in [T, outside] {
             promises.prepare(token, Timestamp(20), P).unwrap();
             assert!(promises.grant(token, Timestamp(20)));
         }
         assert_eq!(promises.begin_watch(range), Timestamp(20));
         assert!(!promises.accepts(T, Timestamp(20), P) && !promises.grant(T, Timestamp(20)));
-        assert!(promises.accepts(outside, Timestamp(20), P) && !promises.keep_unpromised(outside));
+        assert!(
+            promises.accepts(outside, Timestamp(20), P)
+                && !promises.keep_unpromised(Token(1 << 45), outside)
+        );
         promises.prepare(T, late, Q).unwrap();
-        assert!(promises.grant(T, late) && !promises.keep_unpromised(T));
+        assert!(promises.grant(T, late) && !promises.keep_unpromised(TOKEN, T));
     }
 }

@@ -1,4 +1,4 @@
-//! A bounded map by token that keeps the entries that were put last.
+//! A bounded map by key token that keeps the entries that were put last.
 //!
 //! The entries form a linked list in one array, and a hash table contains their positions. A new entry takes the place
 //! of a removed one and inherits its value, so a full map allocates nothing, even for values with buffers.
@@ -6,24 +6,26 @@
 use std::collections::hash_map::Entry;
 
 use ahash::AHashMap;
-use annulus_engine::model::{Token, TokenRange};
+use annulus_engine::model::TokenRange;
+
+use super::key_token::KeyToken;
 
 /// The position of no node.
 const NONE: u32 = u32::MAX;
 
 #[derive(Clone, Debug)]
 struct Node<T> {
-    token: Token,
+    token: KeyToken,
     older: u32,
     newer: u32,
     value: T,
 }
 
-/// A map by token that drops its oldest entries when it is full.
+/// A map by key token that drops its oldest entries when it is full.
 #[derive(Clone, Debug)]
 pub(super) struct Latest<T> {
     most: usize,
-    positions: AHashMap<Token, u32>,
+    positions: AHashMap<KeyToken, u32>,
     nodes: Vec<Node<T>>,
     /// The nodes that are not in the list.
     free: Vec<u32>,
@@ -41,7 +43,11 @@ impl<T> Latest<T> {
     /// Makes the token the newest entry, and returns its value, which the caller must overwrite. If the map was full,
     /// also returns the token that was evicted: the value is still that of the evicted entry.
     #[inline]
-    pub(super) fn put(&mut self, token: Token, new: impl FnOnce() -> T) -> (&mut T, Option<Token>) {
+    pub(super) fn put(
+        &mut self,
+        token: KeyToken,
+        new: impl FnOnce() -> T,
+    ) -> (&mut T, Option<KeyToken>) {
         let mut evicted = None;
         let at = match self.positions.entry(token) {
             Entry::Occupied(entry) => {
@@ -78,7 +84,7 @@ impl<T> Latest<T> {
 
     /// Removes an entry. Its value stays in place for a later entry to overwrite.
     #[inline]
-    pub(super) fn take(&mut self, token: Token) -> Option<&T> {
+    pub(super) fn take(&mut self, token: KeyToken) -> Option<&T> {
         let at = self.positions.remove(&token)?;
         self.unlink(at);
         self.free.push(at);
@@ -86,12 +92,12 @@ impl<T> Latest<T> {
     }
 
     #[inline]
-    pub(super) fn get(&self, token: Token) -> Option<&T> {
+    pub(super) fn get(&self, token: KeyToken) -> Option<&T> {
         self.positions.get(&token).map(|at| &self.nodes[*at as usize].value)
     }
 
     #[inline]
-    pub(super) fn get_mut(&mut self, token: Token) -> Option<&mut T> {
+    pub(super) fn get_mut(&mut self, token: KeyToken) -> Option<&mut T> {
         self.positions.get(&token).map(|at| &mut self.nodes[*at as usize].value)
     }
 
@@ -100,11 +106,11 @@ impl<T> Latest<T> {
         self.nodes.iter_mut().map(|node| &mut node.value)
     }
 
-    /// The same for the tokens of a range.
+    /// The same for the keys that [may be in](KeyToken::may_be_in) a range.
     pub(super) fn values_in(&mut self, range: TokenRange) -> impl Iterator<Item = &mut T> {
         self.nodes
             .iter_mut()
-            .filter(move |node| range.contains(node.token))
+            .filter(move |node| node.token.may_be_in(range))
             .map(|node| &mut node.value)
     }
 
@@ -130,8 +136,8 @@ impl<T> Latest<T> {
 mod tests {
     use super::*;
 
-    fn put<T: Copy>(latest: &mut Latest<T>, token: u64, value: T) -> Option<(Token, T)> {
-        let (place, evicted) = latest.put(Token(token), || value);
+    fn put<T: Copy>(latest: &mut Latest<T>, token: u64, value: T) -> Option<(KeyToken, T)> {
+        let (place, evicted) = latest.put(KeyToken::raw(token), || value);
         let before = std::mem::replace(place, value);
         evicted.map(|token| (token, before))
     }
@@ -142,8 +148,8 @@ mod tests {
         assert_eq!(put(&mut latest, 1, 'a'), None);
         assert_eq!(put(&mut latest, 2, 'b'), None);
         assert_eq!(put(&mut latest, 1, 'c'), None);
-        assert_eq!(put(&mut latest, 3, 'd'), Some((Token(2), 'b')));
-        assert_eq!((latest.get(Token(1)), latest.len()), (Some(&'c'), 2));
+        assert_eq!(put(&mut latest, 3, 'd'), Some((KeyToken::raw(2), 'b')));
+        assert_eq!((latest.get(KeyToken::raw(1)), latest.len()), (Some(&'c'), 2));
     }
 
     #[test]
@@ -152,12 +158,12 @@ mod tests {
             let (mut latest, mut list) = (Latest::new(most), Vec::new());
             for number in 0..1000u64 {
                 let token = number * number % 101 % 13;
-                let at = list.iter().position(|(other, _)| *other == Token(token));
+                let at = list.iter().position(|(other, _)| *other == KeyToken::raw(token));
                 let before = at.map(|at| list.remove(at).1);
                 if number % 4 == 0 {
-                    assert_eq!(latest.take(Token(token)).copied(), before);
+                    assert_eq!(latest.take(KeyToken::raw(token)).copied(), before);
                 } else {
-                    list.push((Token(token), number));
+                    list.push((KeyToken::raw(token), number));
                     let evicted = (list.len() > most).then(|| list.remove(0));
                     assert_eq!(put(&mut latest, token, number), evicted);
                 }

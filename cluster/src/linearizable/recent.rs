@@ -7,6 +7,7 @@
 
 use annulus_engine::model::{NamespaceId, RecordRef, Timestamp, Token};
 
+use super::key_token::KeyToken;
 use super::latest::Latest;
 use super::{Head, Memory, value};
 
@@ -37,8 +38,7 @@ struct Entry {
     value: Option<([u8; VALUE_SIZE_MAX], usize)>,
 }
 
-/// The chosen states of the keys that this proposer wrote last. By token, like promises: of keys with the same token
-/// only the last has an entry.
+/// The chosen states of the keys that this proposer wrote last.
 #[derive(Clone, Debug)]
 pub struct Recent {
     entries: Latest<Entry>,
@@ -87,7 +87,7 @@ impl Recent {
         head: Head,
     ) -> &mut Entry {
         // Without its entry the oldest key needs an ASK.
-        let (entry, _) = self.entries.put(token, || {
+        let (entry, _) = self.entries.put(KeyToken::new(token, namespace, key), || {
             let kept = Kept { until, head, memory: Memory::default() };
             Entry { kept, epoch, namespace, key: Vec::new(), value: None }
         });
@@ -110,7 +110,7 @@ impl Recent {
     ) -> Option<(&Kept, Option<&[u8]>)> {
         let entry = self
             .entries
-            .get(token)
+            .get(KeyToken::new(token, namespace, key))
             .filter(|it| it.namespace == namespace && it.key == key && it.epoch == epoch)?;
         Some((&entry.kept, entry.value.as_ref().map(|(bytes, size)| &bytes[..*size])))
     }
@@ -133,15 +133,15 @@ impl Recent {
         (namespace, key): (NamespaceId, &[u8]),
         epoch: u32,
     ) -> Option<&Kept> {
-        let entry = self.entries.take(token)?;
+        let entry = self.entries.take(KeyToken::new(token, namespace, key))?;
         let is_same = entry.namespace == namespace && entry.key == key && entry.epoch == epoch;
         is_same.then_some(&entry.kept)
     }
 
-    /// Removes the entry of the token, unless its promise extends to `now`. Returns whether an entry remains.
+    /// Removes the entry of the key, unless its promise extends to `now`. Returns whether an entry remains.
     #[doc(hidden)]
     #[inline]
-    pub fn remove_unless_reserved(&mut self, token: Token, now: Timestamp) -> bool {
+    pub fn remove_unless_reserved(&mut self, token: KeyToken, now: Timestamp) -> bool {
         let Some(entry) = self.entries.get(token) else { return false };
         let is_reserved = entry.kept.until >= now;
         if !is_reserved {

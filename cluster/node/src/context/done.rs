@@ -6,6 +6,7 @@ use std::pin::Pin;
 
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::{OpId, WriteOp};
+use annulus_cluster::internal::KeyToken;
 use annulus_cluster::message::Want;
 use annulus_engine::Error;
 use annulus_engine::model::{
@@ -177,6 +178,7 @@ pub(crate) struct KeyQuery {
     pub(crate) epoch: u32,
     pub(crate) ballot: Timestamp,
     pub(crate) token: Token,
+    pub(crate) key_token: KeyToken,
     pub(crate) want: Want,
     /// In a batch, the proposer's own record. A promise with no newer record is left to the reply of the batch.
     pub(crate) stored: Option<(Timestamp, Dot)>,

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
+use annulus_cluster::internal::KeyToken;
 use annulus_cluster::linearizable::{Promises, value};
 use annulus_engine::Result;
 use annulus_engine::disk::Disk;
@@ -98,8 +99,8 @@ impl LateRecords {
     }
 
     /// See [`Promises::keep_unpromised`].
-    pub(crate) fn keep_unpromised(&self, token: Token) -> bool {
-        self.promises.borrow_mut().keep_unpromised(token)
+    pub(crate) fn keep_unpromised(&self, record: &RecordRef<'_>) -> bool {
+        self.promises.borrow_mut().keep_unpromised(record.token, KeyToken::of(record))
     }
 
     pub(crate) fn end_watch(&self) {
@@ -119,8 +120,9 @@ impl LateRecords {
     ) -> Result<Option<Lsn>> {
         let partition = shard.partition_of(record.token);
         let proposer = NodeId(record.dot.origin.0);
-        let is_allowed = self.promises.borrow().may_merge(record.token, record.timestamp, proposer)
-            || !shard.is_founded(partition);
+        let is_allowed =
+            self.promises.borrow().may_merge(KeyToken::of(record), record.timestamp, proposer)
+                || !shard.is_founded(partition);
         if !is_allowed {
             let late = LateRecord { timestamp: record.timestamp, value_size: record.value.len() };
             let key = (record.token, record.namespace, record.key.to_vec());

@@ -1,5 +1,6 @@
 //! What the services need of the client ports, which lie above them.
 
+use annulus_cluster::internal::KeyToken;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Token, Value};
 use annulus_engine::runtime::Runtime;
@@ -66,7 +67,7 @@ pub(crate) trait Extension {
         origin: Origin,
         deadline: Instant,
         body: &'a [u8],
-        has_proposals: impl FnOnce(Token) -> bool,
+        has_proposals: impl FnOnce(KeyToken) -> bool,
     ) -> Result<Option<Operation<'a>>, Failure<'static>>;
 
     /// Computes a write whose origin [is recomputed](Origin::is_recomputed) from a newer value. After `None`, the write

@@ -9,8 +9,9 @@
 use ahash::AHashSet;
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::health::SILENT_NANOS;
+use annulus_cluster::internal::KeyToken;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Dot, Instant, NamespaceId, PartitionId, Token};
+use annulus_engine::model::{Dot, Instant, NamespaceId, PartitionId};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::codec::Reader;
 use annulus_net::wire::fields::Condition;
@@ -50,7 +51,7 @@ pub(super) struct Watch {
     due: Instant,
     /// A copy of a repeatable request, until its race begins.
     repeatable: Option<Vec<u8>>,
-    written: Option<Token>,
+    written: Option<KeyToken>,
     is_raced: bool,
     /// When the node of a distant request was last pinged.
     pinged: Option<Instant>,
@@ -97,7 +98,7 @@ pub(crate) struct Race {
     /// When the next one begins, and the time after which the first one was late.
     pub(crate) due: Instant,
     pub(crate) delay_nanos: u64,
-    pub(crate) written: Option<Token>,
+    pub(crate) written: Option<KeyToken>,
 }
 
 #[derive(Debug)]
@@ -113,7 +114,7 @@ pub(crate) struct Lateness {
     pub(crate) next_check: Instant,
     pub(crate) races: Vec<Race>,
     /// The keys of repeatable writes under way. Only speed depends on it.
-    pub(crate) written: AHashSet<Token>,
+    pub(crate) written: AHashSet<KeyToken>,
 }
 
 /// Whether another attempt has answered the client.
@@ -248,7 +249,7 @@ impl Lateness {
 impl Forwards {
     /// Whether a repeatable write of this key is under way.
     #[inline]
-    pub(crate) fn is_writing(&self, token: Token) -> bool {
+    pub(crate) fn is_writing(&self, token: KeyToken) -> bool {
         self.lateness.written.contains(&token)
     }
 
@@ -306,18 +307,18 @@ fn is_linearizable<D: Disk, R: Runtime>(cx: &Context<D, R>, body: &[u8]) -> bool
     namespace.is_some_and(|it| it.mode == Mode::Linearizable)
 }
 
-/// The token of an encoded write, if a second attempt is harmless.
-fn repeatable_key<D: Disk, R: Runtime>(cx: &Context<D, R>, body: &[u8]) -> Option<Token> {
+/// The key of an encoded write, if a second attempt is harmless.
+fn repeatable_key<D: Disk, R: Runtime>(cx: &Context<D, R>, body: &[u8]) -> Option<KeyToken> {
     if !is_linearizable(cx, body) {
         return None;
     }
-    let (Operation::Put(Put { token, options, .. })
-    | Operation::Delete(Delete { token, options, .. })) =
+    let (Operation::Put(Put { token, namespace, key, options, .. })
+    | Operation::Delete(Delete { token, namespace, key, options, .. })) =
         Operation::decode_body(body, &cx.server_info.decode_context()).ok()?
     else {
         return None;
     };
     // That condition can become true again, and no fence covers it.
     let is_watch = matches!(options.condition, Condition::IfVersion(it) if it.dot == Dot::ABSENT);
-    (options.once.is_some() && !is_watch).then_some(token)
+    (options.once.is_some() && !is_watch).then(|| KeyToken::new(token, namespace, key))
 }

@@ -1,7 +1,8 @@
 //! The only way in which the replication services call the Redis port.
 
+use annulus_cluster::internal::KeyToken;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, Token};
+use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::Version;
 use annulus_net::wire::operation::Operation;
@@ -26,7 +27,7 @@ impl Extension for RedisConnections {
         origin: Origin,
         deadline: Instant,
         body: &'a [u8],
-        has_proposals: impl FnOnce(Token) -> bool,
+        has_proposals: impl FnOnce(KeyToken) -> bool,
     ) -> Result<Option<Operation<'a>>, Failure<'static>> {
         route::receive_from_node(cx, self, origin, deadline, body, has_proposals)
     }

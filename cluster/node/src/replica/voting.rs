@@ -3,7 +3,7 @@
 //! Invariant: a vote comes from a complete replica of the current topology, and a crash cannot take it back.
 
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Token, TokenRange};
+use annulus_engine::model::{NamespaceId, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
@@ -50,6 +50,17 @@ pub(crate) fn must_sync<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
 #[inline]
 pub(crate) fn is_synced<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
     !must_sync(cx) || cx.store.durable() >= cx.store.appended()
+}
+
+/// Whether a write of the key is in the log, and not visible yet.
+#[inline]
+pub(crate) fn is_settling<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    token: Token,
+    namespace: NamespaceId,
+    key: &[u8],
+) -> bool {
+    cx.store.is_settling_in(token.for_key(namespace, key), namespace)
 }
 
 /// Whether this shard may reply to a read of this token without a sync.

@@ -60,6 +60,7 @@ use std::rc::Rc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Moment;
+use annulus_cluster::internal::KeyToken;
 use annulus_cluster::linearizable::expiry::Horizon;
 use annulus_cluster::linearizable::{Contents, Ended, Goal, Promises, Recent, Version};
 use annulus_cluster::message::{KeyResult, Want, WriteResult};
@@ -130,6 +131,7 @@ impl Resend {
 /// An operation that is about to begin.
 struct Begun<'a> {
     token: Token,
+    key_token: KeyToken,
     namespace: NamespaceId,
     key: &'a [u8],
     goal: Goal,
@@ -144,10 +146,12 @@ struct Begun<'a> {
 
 impl<'a> Begun<'a> {
     /// Without a value, and for a majority.
+    #[inline]
     fn new(token: Token, namespace: NamespaceId, key: &'a [u8], goal: Goal) -> Begun<'a> {
         let value = Value::EMPTY;
         Begun {
             token,
+            key_token: KeyToken::new(token, namespace, key),
             namespace,
             key,
             goal,
@@ -278,15 +282,15 @@ impl Paxos {
         }
     }
 
-    /// Whether operations are in the queue of this token.
+    /// Whether operations are in the queue of this key.
     #[inline]
-    pub(crate) fn has_proposals(&self, token: Token) -> bool {
-        self.queues.contains(token)
+    pub(crate) fn has_proposals(&self, key: KeyToken) -> bool {
+        self.queues.contains(key)
     }
 
     /// Adds an operation to the queue of its key.
     fn join_queue(&mut self, moment: Moment, slot: Slot) {
-        if self.queues.join(self.operations[slot].token, slot) {
+        if self.queues.join(self.operations[slot].key_token, slot) {
             self.take_turn(moment, slot);
         }
     }
@@ -409,11 +413,11 @@ impl Paxos {
             failover::pass_on(cx, forwards, operation);
         }
         answer::answer(cx, operation, ended, clients);
-        let token = operation.token;
+        let key_token = operation.key_token;
         if operation.serves_up_to > 0 && self.queues.has_next(slot) {
             self.serve_queue(cx, slot, ended, clients);
         }
-        let next = self.queues.leave(token, slot);
+        let next = self.queues.leave(key_token, slot);
         self.operations.remove(slot);
         if let Some(next) = next {
             self.take_turn(cx.moment(), next);

@@ -15,7 +15,7 @@ use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, WallMicros};
 
 use crate::clock::Moment;
 use crate::consensus::tests::history::{Call, Operation};
-use crate::internal::{BatchProposer, ClockRange, OfferTerms};
+use crate::internal::{BatchProposer, ClockRange, KeyToken, OfferTerms};
 use crate::linearizable::expiry::ExpiryView;
 use crate::linearizable::{
     AcceptedState, Contents, Ended, Goal, Head, KeyOp, Memory, Promises, Recent, Step, Version,
@@ -23,6 +23,7 @@ use crate::linearizable::{
 use crate::member::NodeId;
 
 const T: Token = Token(7);
+const KEY: KeyToken = KeyToken::raw(T.0);
 pub(super) const MS: u64 = 1_000_000;
 const NS: NamespaceId = NamespaceId(0);
 /// For how many microseconds an ACCEPT promises ballots.

@@ -17,6 +17,7 @@
 //! connected only to those shards of other nodes that share partitions with it.
 
 use ahash::AHashSet;
+use annulus_cluster::internal::KeyToken;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
@@ -349,7 +350,7 @@ pub(crate) fn receive_from_node<'a, D: Disk, R: Runtime>(
     origin: Origin,
     deadline: Instant,
     body: &'a [u8],
-    has_proposals: impl FnOnce(Token) -> bool,
+    has_proposals: impl FnOnce(KeyToken) -> bool,
 ) -> Result<Option<Operation<'a>>, Failure<'static>> {
     // For example a command of a later release. The sender then executes the change itself.
     let unsupported = Failure::new(Status::UNSUPPORTED, "cannot execute this Redis command");
@@ -365,7 +366,7 @@ pub(crate) fn receive_from_node<'a, D: Disk, R: Runtime>(
             // The queue waits for a newer schema, and follows a truncation.
             let is_current = cx.schema.get(set.namespace).is_some();
             if is_current
-                && !has_proposals(token)
+                && !has_proposals(KeyToken::new(token, set.namespace, set.key))
                 && let Some(put) = direct_put(cx, redis, token, set)
             {
                 return Ok(Some(put));
@@ -388,8 +389,9 @@ fn own_put<'a, D: Disk, R: Runtime>(
     token: Token,
     set: BlindSet<'a>,
 ) -> Option<Operation<'a>> {
-    if requests.replication.paxos.has_proposals(token)
-        || requests.replication.forwards.is_writing(token)
+    let key = KeyToken::new(token, set.namespace, set.key);
+    if requests.replication.paxos.has_proposals(key)
+        || requests.replication.forwards.is_writing(key)
     {
         return None;
     }

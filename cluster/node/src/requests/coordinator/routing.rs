@@ -147,7 +147,7 @@ fn may_offer_here<D: Disk, R: Runtime>(cx: &Context<D, R>, placed: &PlacedReques
     let (token, (namespace, key)) = (request.token(), request.key());
     let hot_us = if cx.is_consensus_distant(replicas) { DISTANT_HOT_US } else { PROMISED_US };
     let hot_since = Timestamp::new(WallMicros(cx.wall.0.saturating_sub(hot_us)), 0);
-    !cx.store.is_settling_in(token, namespace)
+    !voting::is_settling(cx, token, namespace, key)
         && !cx.store.has_in_memtable_above(token, namespace, key, hot_since)
 }
 

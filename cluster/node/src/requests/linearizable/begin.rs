@@ -102,7 +102,7 @@ impl Paxos {
         let mut target = Some(target);
         if let Request::Get(get) = request {
             cx.metrics.borrow_mut().counters.gets += 1;
-            if !self.queues.contains(token) {
+            if !self.queues.contains(begun.key_token) {
                 self.batches.join(cx, replica, &mut target, deadline, get);
             }
         } else {
@@ -153,7 +153,8 @@ impl Paxos {
         (operation.origin, operation.derived) = (origin, derived);
         (operation.own, operation.epoch, operation.began) =
             (own, topology.generation(), begun.followed_since.unwrap_or(now));
-        (operation.token, operation.namespace) = (token, begun.namespace);
+        (operation.token, operation.key_token) = (token, begun.key_token);
+        operation.namespace = begun.namespace;
         (operation.key_size, operation.write) = (begun.key.len(), begun.write);
         operation.request.reserve(begun.key.len() + begun.value.len());
         operation.request.extend_from_slice(begun.key);
@@ -188,7 +189,7 @@ impl Paxos {
             let replicas = topology.replicas(partition);
             operation.machine.reset(own, &[replicas], goal, needed, deadline, seed);
             // While the key is being written, its replicas are likely to differ.
-            if is_read && begun.followed_since.is_none() && !self.queues.contains(token) {
+            if is_read && begun.followed_since.is_none() && !self.queues.contains(begun.key_token) {
                 targets = cx.network.peers.choose_readers(own, replicas, now);
             }
         }

@@ -56,7 +56,10 @@ impl Paxos {
         let writer = if cx.is_consensus_distant(replicas) {
             replicas.iter().copied().find(is_able)
         } else {
-            let writer = self.promises.borrow().reserved_for(token, Timestamp::new(cx.wall, 0));
+            let writer = self
+                .promises
+                .borrow()
+                .reserved_for(operation.key_token, Timestamp::new(cx.wall, 0));
             writer.filter(|it| cx.network.topology.is_near(*it) && is_able(it))
         };
         let Some(node) = writer.filter(|it| *it != own) else { return false };

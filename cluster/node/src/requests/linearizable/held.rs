@@ -7,7 +7,8 @@
 //! An ACCEPT that was held while a node restarted is refused, as a message of an earlier boot epoch would be.
 
 use ahash::AHashMap;
-use annulus_engine::model::{Record, RecordRef, Timestamp, Token};
+use annulus_cluster::internal::KeyToken;
+use annulus_engine::model::{Record, RecordRef, Timestamp};
 
 use crate::context::done::Accept;
 
@@ -32,7 +33,7 @@ struct UnfinishedPromise {
 /// The latest unfinished ASK of each key, with the ACCEPTs that wait for it.
 #[derive(Debug, Default)]
 pub(super) struct HeldAccepts {
-    promises: AHashMap<Token, UnfinishedPromise>,
+    promises: AHashMap<KeyToken, UnfinishedPromise>,
     bytes: usize,
 }
 
@@ -42,14 +43,14 @@ fn held_size(record: &RecordRef<'_>) -> usize {
 
 impl HeldAccepts {
     /// An ASK waits for the disk. [`HeldAccepts::release`] must follow.
-    pub(super) fn promise_waits(&mut self, token: Token, ballot: Timestamp) {
+    pub(super) fn promise_waits(&mut self, token: KeyToken, ballot: Timestamp) {
         self.promises.entry(token).or_default().ballot = ballot;
     }
 
     /// Returns whether the ACCEPT is held.
     #[inline]
     pub(super) fn hold(&mut self, accept: Accept, record: &RecordRef<'_>) -> bool {
-        let Some(promise) = self.promises.get_mut(&record.token) else { return false };
+        let Some(promise) = self.promises.get_mut(&KeyToken::of(record)) else { return false };
         if self.bytes >= HELD_BYTES_MAX || record.timestamp < promise.ballot {
             return false;
         }
@@ -59,7 +60,7 @@ impl HeldAccepts {
     }
 
     /// The ASK with this ballot has finished: returns the ACCEPTs that waited for it.
-    pub(super) fn release(&mut self, token: Token, ballot: Timestamp) -> Vec<HeldAccept> {
+    pub(super) fn release(&mut self, token: KeyToken, ballot: Timestamp) -> Vec<HeldAccept> {
         if self.promises.get(&token).is_none_or(|promise| promise.ballot != ballot) {
             return Vec::new();
         }

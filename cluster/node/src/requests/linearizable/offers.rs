@@ -7,6 +7,7 @@
 //! version. An offer that waited while a node restarted is declined, as a message of an earlier boot epoch would be.
 
 use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::internal::KeyToken;
 use annulus_cluster::internal::{KeyOffers, OfferTerms};
 use annulus_cluster::linearizable::Version;
 use annulus_cluster::message::PeerMessage;
@@ -146,10 +147,14 @@ impl Paxos {
             return Err(Refusal::Conflict(ballot));
         }
         let mut promises = self.promises.borrow_mut();
-        promises.admit_offer(token, ballot, sender.from.node).map_err(Refusal::Conflict)?;
+        promises
+            .admit_offer(KeyToken::of(record), ballot, sender.from.node)
+            .map_err(Refusal::Conflict)?;
         let forgotten = promises.forgotten_at(ballot);
         drop(promises);
-        if cx.store.is_settling_in(token, namespace) && cx.services.obeys(SafetyRule::AwaitLogged) {
+        if voting::is_settling(cx, token, namespace, key)
+            && cx.services.obeys(SafetyRule::AwaitLogged)
+        {
             return self.read_for_offer(cx, accept, terms, record);
         }
         let skips_tables = || {
@@ -177,10 +182,10 @@ impl Paxos {
         if cx.tasks.len() >= TASKS_MAX || record.key.len() + record.value.len() > BATCH_BYTES_MAX {
             return Err(Refusal::Status(Status::BUSY));
         }
-        let proposer = accept.request.from.node;
-        let prepared = self.promises.borrow_mut().prepare(record.token, record.timestamp, proposer);
+        let (key, proposer) = (KeyToken::of(record), accept.request.from.node);
+        let prepared = self.promises.borrow_mut().prepare(key, record.timestamp, proposer);
         prepared.map_err(Refusal::Conflict)?;
-        self.held.promise_waits(record.token, record.timestamp);
+        self.held.promise_waits(key, record.timestamp);
         let (terms, record, restarts) = (*terms, record.to_owned(), self.restarts);
         let offer = Box::new(WaitingOffer { accept, terms, record, restarts });
         let shard = cx.store.clone();
@@ -201,13 +206,13 @@ impl Paxos {
         stored: Result<Option<Version>, Error>,
     ) {
         let (accept, record) = (offer.accept, offer.record.as_ref());
-        let (token, ballot) = (record.token, record.timestamp);
+        let (key, ballot) = (KeyToken::of(&record), record.timestamp);
         let take = || {
             let stored = stored.map_err(|error| Refusal::of_failed_read(cx, &error))?;
             check_offer(cx, accept, &record)?;
             let forgotten = self.promises.borrow().forgotten_at(ballot);
             check_base(cx, &offer.terms, stored, forgotten, ballot)?;
-            if offer.restarts != self.restarts || !self.promises.borrow_mut().grant(token, ballot) {
+            if offer.restarts != self.restarts || !self.promises.borrow_mut().grant(key, ballot) {
                 return Err(Refusal::Conflict(ballot));
             }
             append_accepted(cx, &self.promises, accept, &record).map_err(Refusal::Status)
@@ -216,7 +221,7 @@ impl Paxos {
             Ok(waiting) => waiting.into_iter().for_each(|it| cx.writes.push(it)),
             Err(refusal) => decline(cx, accept.request, ballot, refusal),
         }
-        self.release_held(cx, token, ballot);
+        self.release_held(cx, key, ballot);
     }
 }
 

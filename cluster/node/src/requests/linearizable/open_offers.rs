@@ -55,7 +55,9 @@ impl OpenOffers {
     /// How a full disk treats an own proposal or a chosen record. It must not keep an offer open.
     #[inline]
     pub(super) fn effect(&self, record: &RecordRef<'_>, wall: WallMicros) -> Kind {
-        let is_open = self.offers.iter().any(|it| it.token == record.token);
+        let is_open = self.offers.iter().any(|it| {
+            (it.token, it.namespace, &it.key[..]) == (record.token, record.namespace, record.key)
+        });
         if is_open { Kind::Delete } else { value::effect(record, wall) }
     }
 }

@@ -6,6 +6,7 @@
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::Basis;
 use annulus_cluster::coordinator::Moment;
+use annulus_cluster::internal::KeyToken;
 use annulus_cluster::internal::starts_too_early;
 use annulus_cluster::linearizable::{
     Contents, Ended, Expect, Goal, KeyOp, Memory, Step, Version, value,
@@ -162,6 +163,7 @@ pub(super) struct Operation {
     pub(super) origin: Option<Origin>,
     pub(super) own: NodeId,
     pub(super) token: Token,
+    pub(super) key_token: KeyToken,
     pub(super) namespace: NamespaceId,
     /// The key, followed by the client's value.
     pub(super) request: Vec<u8>,
@@ -229,6 +231,7 @@ impl Operation {
             origin: None,
             own,
             token: Token::MIN,
+            key_token: KeyToken::new(Token::MIN, NamespaceId(0), &[]),
             namespace: NamespaceId(0),
             request: Vec::new(),
             key_size: 0,

@@ -4,7 +4,7 @@
 //! batch has no operation, so it *holds* the first place of its queue under a slot beyond those of the table.
 
 use ahash::AHashMap;
-use annulus_engine::model::Token;
+use annulus_cluster::internal::KeyToken;
 
 use crate::requests::linearizable::Slot;
 use crate::requests::linearizable::table::INDEX_LEN;
@@ -16,10 +16,10 @@ struct Link {
     after: Option<Slot>,
 }
 
-/// One queue for each token that has operations which may propose.
+/// One queue for each key that has operations which may propose.
 #[derive(Debug, Default)]
 pub(super) struct KeyQueues {
-    last: AHashMap<Token, Slot>,
+    last: AHashMap<KeyToken, Slot>,
     /// Indexed by slot.
     links: Vec<Option<Link>>,
     waiting: usize,
@@ -30,7 +30,7 @@ pub(super) struct KeyQueues {
 
 impl KeyQueues {
     #[inline]
-    pub(super) fn contains(&self, token: Token) -> bool {
+    pub(super) fn contains(&self, token: KeyToken) -> bool {
         self.last.contains_key(&token)
     }
 
@@ -46,7 +46,7 @@ impl KeyQueues {
     }
 
     /// Moves an operation ahead of the first one in its queue.
-    pub(super) fn move_before(&mut self, token: Token, slot: Slot, first: Slot) {
+    pub(super) fn move_before(&mut self, token: KeyToken, slot: Slot, first: Slot) {
         self.leave(token, slot);
         assert!(self.link(first).before.replace(slot).is_none(), "it was the first");
         self.links[slot.index()] = Some(Link { before: None, after: Some(first) });
@@ -63,8 +63,8 @@ impl KeyQueues {
         self.waiting
     }
 
-    /// Appends an operation to the token's queue. Returns whether it is the first.
-    pub(super) fn join(&mut self, token: Token, slot: Slot) -> bool {
+    /// Appends an operation to the key's queue. Returns whether it is the first.
+    pub(super) fn join(&mut self, token: KeyToken, slot: Slot) -> bool {
         if slot.index() >= self.links.len() {
             self.links.resize(slot.index() + 1, None);
         }
@@ -79,7 +79,7 @@ impl KeyQueues {
     }
 
     /// Removes an operation, if it is queued. Returns the operation that becomes the first as a result.
-    pub(super) fn leave(&mut self, token: Token, slot: Slot) -> Option<Slot> {
+    pub(super) fn leave(&mut self, token: KeyToken, slot: Slot) -> Option<Slot> {
         let Link { before, after } = self.links.get_mut(slot.index())?.take()?;
         match (before, after) {
             (_, Some(after)) => self.link(after).before = before,
@@ -97,9 +97,9 @@ impl KeyQueues {
         None
     }
 
-    /// Begins the queue of a token with a write of a batch.
+    /// Begins the queue of a key with a write of a batch.
     #[inline]
-    pub(super) fn hold(&mut self, token: Token) -> Slot {
+    pub(super) fn hold(&mut self, token: KeyToken) -> Slot {
         let place = self.free_places.pop().unwrap_or_else(|| {
             self.places += 1;
             Slot(u16::try_from(INDEX_LEN + self.places).expect("the number of writes is bounded"))
@@ -111,14 +111,14 @@ impl KeyQueues {
 
     /// Removes a holder. Returns the operation that becomes the first.
     #[inline]
-    pub(super) fn release(&mut self, token: Token, place: Slot) -> Option<Slot> {
+    pub(super) fn release(&mut self, token: KeyToken, place: Slot) -> Option<Slot> {
         debug_assert!(self.link(place).before.is_none(), "a holder is the first in its queue");
         self.free_places.push(place);
         self.leave(token, place)
     }
 
     /// Replaces a holder with an operation that is not queued.
-    pub(super) fn hand_over(&mut self, token: Token, place: Slot, slot: Slot) {
+    pub(super) fn hand_over(&mut self, token: KeyToken, place: Slot, slot: Slot) {
         let link = self.links[place.index()].take().expect("a holder is queued");
         assert!(link.before.is_none(), "a holder is the first in its queue");
         let replaced = self.links[slot.index()].replace(link);
@@ -137,15 +137,21 @@ impl KeyQueues {
 
 #[cfg(test)]
 mod tests {
+    use annulus_engine::model::{NamespaceId, Token};
+
     use super::*;
+
+    fn key(token: u64) -> KeyToken {
+        KeyToken::new(Token(token), NamespaceId(0), b"k")
+    }
 
     #[test]
     fn operations_take_turns_in_order_although_some_leave_early() {
-        let (mut queues, token) = (KeyQueues::default(), Token(7));
+        let (mut queues, token) = (KeyQueues::default(), key(7));
         for slot in 0..5 {
             assert_eq!(queues.join(token, Slot(slot)), slot == 0);
         }
-        assert!(queues.join(Token(8), Slot(5)));
+        assert!(queues.join(key(8), Slot(5)));
         // One from the middle, the last one, and one that is not queued.
         for slot in [1, 4, 9] {
             assert_eq!(queues.leave(token, Slot(slot)), None);
@@ -156,13 +162,13 @@ mod tests {
             assert!(queues.contains(token));
             assert_eq!(queues.leave(token, Slot(slot)), next.map(Slot));
         }
-        assert_eq!(queues.leave(Token(8), Slot(5)), None);
+        assert_eq!(queues.leave(key(8), Slot(5)), None);
         assert!(queues.is_empty() && queues.waiting() == 0);
     }
 
     #[test]
     fn holder_passes_its_place_to_its_own_operation_or_to_the_next() {
-        let (mut queues, tokens) = (KeyQueues::default(), [1, 2, 3].map(Token));
+        let (mut queues, tokens) = (KeyQueues::default(), [1, 2, 3].map(key));
         let places = tokens.map(|token| queues.hold(token));
         assert!(!queues.join(tokens[0], Slot(0)) && !queues.join(tokens[1], Slot(1)));
         assert_eq!(queues.release(tokens[0], places[0]), Some(Slot(0)));

@@ -53,7 +53,7 @@ impl Operation {
         if let Goal::Write(_, once) = self.machine.goal() { once } else { None }
     }
 
-    /// Keys with the same token share a queue. A trace describes a round of its own.
+    /// Keys whose key tokens collide share a queue. A trace describes a round of its own.
     fn may_be_served_by(&self, first: &Operation) -> bool {
         self.trace.is_none() && (self.namespace, self.key()) == (first.namespace, first.key())
     }
@@ -78,7 +78,7 @@ impl Paxos {
         }
         if let Some(write) = self.overtaking_write(moment, slot) {
             self.operations[slot].is_overtaken = true;
-            self.queues.move_before(self.operations[slot].token, write, slot);
+            self.queues.move_before(self.operations[slot].key_token, write, slot);
             slot = write;
         }
         if self.operations[slot].machine.goal() == Goal::Read {

@@ -13,6 +13,7 @@ use std::cell::RefCell;
 
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::Moment;
+use annulus_cluster::internal::KeyToken;
 use annulus_cluster::linearizable::{Promises, value};
 use annulus_cluster::message::batch::{
     KeyAccepts, KeyPrepare, KeyPrepares, KeyPromises, KeyProposal,
@@ -22,7 +23,7 @@ use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
-use annulus_engine::model::{Record, RecordRef, Timestamp, Token, WallMicros};
+use annulus_engine::model::{Record, RecordRef, Timestamp, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Probe};
 use annulus_net::wire::status::Status;
@@ -119,6 +120,7 @@ fn query_of<D: Disk, R: Runtime>(
         epoch,
         ballot,
         token,
+        key_token: KeyToken::new(token, namespace, key),
         want,
         stored: None,
         has_nothing_new,
@@ -149,13 +151,14 @@ impl Paxos {
         epoch: u32,
         request: &KeyRequest<'_>,
     ) {
-        let KeyRequest { ballot, token, want, .. } = *request;
+        let KeyRequest { ballot, token, namespace, key, want } = *request;
         let query = KeyQuery {
             from: None,
             id,
             epoch,
             ballot,
             token,
+            key_token: KeyToken::new(token, namespace, key),
             want,
             stored: None,
             has_nothing_new: false,
@@ -214,7 +217,7 @@ impl Paxos {
     ) -> Served {
         let KeyRequest { ballot, token, namespace, key, .. } = *request;
         let is_settled = ballot == Timestamp::ZERO
-            || !cx.store.is_settling_in(token, namespace)
+            || !voting::is_settling(cx, token, namespace, key)
             || !cx.services.obeys(SafetyRule::AwaitLogged);
         query.has_nothing_new &= is_settled;
         // No memtable contains the key, so a crash takes back none of its records.
@@ -240,7 +243,7 @@ impl Paxos {
         // The reply of a batch does not wait for the disk.
         let query = KeyQuery { stored: None, ..query };
         if query.from.is_some() && ballot > Timestamp::ZERO {
-            self.held.promise_waits(token, ballot);
+            self.held.promise_waits(query.key_token, ballot);
         }
         if let Some(mut read) = pending {
             let own = self.operations.find(query.id).filter(|_| query.from.is_none());
@@ -296,17 +299,17 @@ impl Paxos {
         if let Some(slot) = self.operations.find(id).filter(|_| from.is_none()) {
             self.count_nothing_new(cx, replica, slot);
         }
-        self.release_held(cx, token, ballot);
+        self.release_held(cx, query.key_token, ballot);
     }
 
     /// The key was read for this ballot: handles the ACCEPTs that have waited for that.
     pub(super) fn release_held<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        token: Token,
+        key: KeyToken,
         ballot: Timestamp,
     ) {
-        for HeldAccept { accept: held, record, is_void } in self.held.release(token, ballot) {
+        for HeldAccept { accept: held, record, is_void } in self.held.release(key, ballot) {
             if is_void {
                 refuse_ballot(cx, held.request);
             } else if let Some(waiting) = accept(cx, &self.promises, held, &record.as_ref()) {
@@ -326,7 +329,7 @@ impl Paxos {
         let KeyQuery { from, id, ballot, token, want, .. } = *query;
         if ballot > Timestamp::ZERO {
             let seen = record.map_or(Timestamp::ZERO, |record| record.timestamp);
-            if seen >= ballot || !self.promises.borrow_mut().grant(token, ballot) {
+            if seen >= ballot || !self.promises.borrow_mut().grant(query.key_token, ballot) {
                 return Err(Refusal::Conflict(seen.max(ballot)));
             }
         }
@@ -484,7 +487,7 @@ fn prepare<D: Disk, R: Runtime>(
     if ballot == Timestamp::ZERO {
         return Ok(None);
     }
-    promises.borrow_mut().prepare(token, ballot, proposer).map_err(Refusal::Conflict)?;
+    promises.borrow_mut().prepare(query.key_token, ballot, proposer).map_err(Refusal::Conflict)?;
     let ceiling = cx.store.ceiling_above(ballot, cx.wall);
     ceiling.map_err(|error| Refusal::Status(failure_of(&error, "").status))
 }
@@ -506,7 +509,7 @@ fn accept<D: Disk, R: Runtime>(
 ) -> Option<Waiting> {
     let appended = check_proposal(cx, accept, record).and_then(|()| {
         let is_promised =
-            promises.borrow().accepts(record.token, record.timestamp, request.from.node);
+            promises.borrow().accepts(KeyToken::of(record), record.timestamp, request.from.node);
         let appended = match is_promised {
             true => append_accepted(cx, promises, accept, record),
             false => Err(Status::CONDITION_FALSE),

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use annulus_cluster::internal::KeyToken;
 use annulus_cluster::linearizable::once::KEPT_MS;
 use annulus_cluster::linearizable::{Expect, Head, Memory, value};
 use annulus_engine::disk::Disk;
@@ -22,6 +23,7 @@ use crate::context::Context;
 use crate::context::local::{ClientWrite, ResolvedOperation};
 use crate::delivery::answer::Answer;
 use crate::delivery::reply::Target;
+use crate::replica::voting;
 use crate::requests::linearizable::Paxos;
 
 /// Largest buffer that is kept for the next write, in bytes.
@@ -127,9 +129,9 @@ pub(crate) fn execute<'r, 's, D: Disk, R: Runtime>(
 fn may_be_renewed<D: Disk, R: Runtime>(paxos: &Paxos, cx: &Context<D, R>, get: &Get<'_>) -> bool {
     let is_expired =
         |found: Option<RecordRef<'_>>| found.is_some_and(|it| Head::of(&it).is_expired(cx.wall));
-    (paxos.has_proposals(get.token)
+    (paxos.has_proposals(KeyToken::new(get.token, get.namespace, get.key))
         || (cx.store.visible() < cx.store.appended()
-            && cx.store.is_settling_in(get.token, get.namespace)))
+            && voting::is_settling(cx, get.token, get.namespace, get.key)))
         && !matches!(
             cx.store.probe(get.token, get.namespace, get.key, is_expired),
             Probe::Done(false)
@@ -148,7 +150,7 @@ fn may_bypass<D: Disk, R: Runtime>(
         && context.is_none()
         && flags.only(PROTOCOL_FLAGS).0 == 0
         && write.value.is_none_or(|value| value.len() < size_max)
-        && !paxos.has_proposals(write.token)
+        && !paxos.has_proposals(KeyToken::new(write.token, write.namespace, write.key))
         && paxos.single.undecided.is_none_or(|lsn| lsn <= cx.store.visible())
         && !cx.store.is_unknown(write.token)
 }
@@ -164,7 +166,7 @@ fn append<'r, 's, D: Disk, R: Runtime>(
     let ClientWrite { token, namespace, key, .. } = *write;
     let expect = match write.options.condition {
         Condition::Always => Expect::Always,
-        _ if cx.store.is_settling_in(token, namespace) => return Some(target),
+        _ if voting::is_settling(cx, token, namespace, key) => return Some(target),
         Condition::IfAbsent => Expect::Absent,
         Condition::IfVersion(version) => Expect::Version((version.timestamp, version.dot)),
     };

@@ -7,6 +7,7 @@ use std::cell::RefCell;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Moment;
+use annulus_cluster::internal::KeyToken;
 use annulus_cluster::linearizable::{Goal, Promises, Step, Version};
 use annulus_cluster::message::{KeyRequest, PeerMessage, Want};
 use annulus_engine::disk::Disk;
@@ -73,7 +74,7 @@ pub(super) fn append_proposal<D: Disk, R: Runtime>(
     let own = cx.network.topology.own();
     if epoch < cx.network.fence.confirmed {
         return Err(NotAppended::Fenced);
-    } else if !promises.borrow().accepts(record.token, record.timestamp, own) {
+    } else if !promises.borrow().accepts(KeyToken::of(record), record.timestamp, own) {
         return Err(NotAppended::Overruled);
     }
     cx.store.ceiling_before(until, wall).map_err(NotAppended::Log)?;

@@ -23,6 +23,7 @@ use std::ops::Range;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{Basis, PeerShard};
+use annulus_cluster::internal::KeyToken;
 use annulus_cluster::internal::{
     BatchProposer, BatchedWrite, ClockRange, IDS_PER_WRITE, Rounds, WriteSet, positions,
     starts_too_early,
@@ -66,6 +67,7 @@ struct FollowingWrite {
     follower: Option<Follower>,
     /// Its place in the queue of its key.
     place: Slot,
+    key_token: KeyToken,
     goal: Goal,
     write: Write,
     add: Option<Increment>,
@@ -421,7 +423,7 @@ impl Paxos {
         begun: &Begun<'_>,
         flags: OperationFlags,
     ) -> Option<()> {
-        let Begun { token, namespace, key, ref goal, .. } = *begun;
+        let Begun { token, key_token, namespace, key, ref goal, .. } = *begun;
         let Goal::Write(expect, once) = *goal else { unreachable!("it is a write") };
         let is_add = flags.has(OperationFlags::ADD);
         if self.write_batches.is_closed
@@ -433,16 +435,16 @@ impl Paxos {
             || (flags.has(OperationFlags::REPEATED) && expect == Expect::Absent)
             || key.len() + begun.value.len() > FOLLOWER_BYTES_MAX
             || deadline <= cx.now
-            || self.queues.contains(token)
+            || self.queues.contains(key_token)
             || (begun.write?.expiry.ttl_ms > 0 && cx.expiry_view().is_clock_unchecked)
             // A reserved key needs only one round.
-            || self.recent.remove_unless_reserved(token, Timestamp::new(cx.wall, 0))
+            || self.recent.remove_unless_reserved(key_token, Timestamp::new(cx.wall, 0))
         {
             return None;
         }
         let (write, may_offer) = (begun.write?, !self.open_offers.is_full());
         let (index, others) = self.write_batches.find_open(cx, token, namespace, may_offer)?;
-        if cx.store.is_settling_in(token, namespace) {
+        if voting::is_settling(cx, token, namespace, key) {
             return None;
         }
         let add = is_add.then(|| Increment::new(begun.value, write.expiry, once));
@@ -465,8 +467,8 @@ impl Paxos {
         let mut promises = self.promises.borrow_mut();
         let ceiling = cx.store.ceiling_above(version.0, cx.wall);
         if !matches!((&ceiling, rounds), (Ok(None), _) | (Ok(_), Rounds::One))
-            || promises.prepare(token, version.0, cx.network.topology.own()).is_err()
-            || !promises.grant(token, version.0)
+            || promises.prepare(key_token, version.0, cx.network.topology.own()).is_err()
+            || !promises.grant(key_token, version.0)
         {
             cx.store.void_reserved(token, version);
             // The next write would probably fail too, and each void costs a log record.
@@ -492,11 +494,12 @@ impl Paxos {
         bytes.resize(key.end + room, 0);
         begun.value.copy_to(bytes);
         let value = key.end + room..bytes.len();
-        let (place, follower, goal) = (self.queues.hold(token), Some(follower), *goal);
+        let (place, follower, goal) = (self.queues.hold(key_token), Some(follower), *goal);
         let (kind, expiry_ms, ttl_start, header) = (Kind::Delete, 0, None, value.start);
         let payload = FollowingWrite {
             follower,
             place,
+            key_token,
             goal,
             write,
             add,

@@ -5,7 +5,7 @@
 use annulus_engine::model::{Instant, Kind, RecordRef, Timestamp, Value};
 use annulus_net::wire::status::Status;
 
-use super::{Batch, Body, Broken, NS, Proposal, Rec, T, World, id};
+use super::{Batch, Body, Broken, KEY, NS, Proposal, Rec, T, World, id};
 use crate::internal::{BatchProposer, Fate, Rounds, may_batch};
 use crate::linearizable::{AcceptedState, Contents, Ended, Expect, Goal, Step};
 use crate::message::{KeyResult, Reason, Want, WriteResult};
@@ -32,7 +32,7 @@ impl World {
         let wall = Timestamp((self.now / 1000).saturating_add_signed(replica.skew));
         if !replica.queue.is_empty()
             || replica.synced < replica.log.len()
-            || replica.recent.remove_unless_reserved(T, wall)
+            || replica.recent.remove_unless_reserved(KEY, wall)
         {
             return false;
         }
@@ -56,8 +56,8 @@ impl World {
         let replica = &mut self.replicas[at];
         // A node begins a batch only if it has raised its ceiling in advance.
         replica.ceiling = replica.ceiling.max(version.0.0);
-        if replica.promises.prepare(T, version.0, id(at)).is_err()
-            || !replica.promises.grant(T, version.0)
+        if replica.promises.prepare(KEY, version.0, id(at)).is_err()
+            || !replica.promises.grant(KEY, version.0)
         {
             replica.out.remove(&version.0);
             return false;

@@ -4,7 +4,7 @@
 
 use annulus_engine::model::{Timestamp, WallMicros};
 
-use super::{Batch, Body, Broken, MS, Message, Rec, T, World, id};
+use super::{Batch, Body, Broken, KEY, MS, Message, Rec, World, id};
 use crate::internal::OfferTerms;
 use crate::linearizable::{Expect, Goal, Memory, Step};
 
@@ -53,7 +53,7 @@ impl World {
         let stored = own.map(|it| it.stored);
         let is_base = terms.may_replace(stored, forgotten)
             || (broken == Broken::OfferBase && stored < Some(rec.stored));
-        let promised = replica.promises.admit_offer(T, ballot, id(from)).err();
+        let promised = replica.promises.admit_offer(KEY, ballot, id(from)).err();
         let promised = promised.filter(|_| broken != Broken::OfferPromise);
         if !replica.founded
             || !is_base
@@ -64,7 +64,7 @@ impl World {
             return self.send(to, from, op, Body::Declined(seen));
         }
         replica.ceiling_requested = replica.ceiling_requested.max(until.0);
-        replica.promises.accepted(T, ballot, id(from), until);
+        replica.promises.accepted(KEY, ballot, id(from), until);
         replica.clock = replica.clock.max(ballot.0);
         replica.log.push(rec);
         let message = Message { body: Body::Accept(rec, until), ..message };

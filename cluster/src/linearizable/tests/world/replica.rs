@@ -4,7 +4,7 @@
 
 use annulus_engine::model::Timestamp;
 
-use super::{Body, Broken, KeyReplica, Message, Rec, T, World, id};
+use super::{Body, Broken, KEY, KeyReplica, Message, Rec, T, World, id};
 use crate::linearizable::Goal;
 use crate::member::NodeId;
 
@@ -35,7 +35,7 @@ impl World {
     /// Appends a record to the log of a replica.
     pub(super) fn log(&mut self, at: usize, rec: Rec) {
         let replica = &mut self.replicas[at];
-        replica.promises.merged(T, rec.stored.0);
+        replica.promises.merged(KEY, rec.stored.0);
         replica.clock = replica.clock.max(rec.stored.0.0);
         replica.log.push(rec);
     }
@@ -51,7 +51,7 @@ impl World {
             return self.send(to, from, op, Body::Promise(ballot, purged, rec));
         }
         replica.clock = replica.clock.max(ballot.0);
-        if let Err(seen) = replica.promises.prepare(T, ballot, id(from)) {
+        if let Err(seen) = replica.promises.prepare(KEY, ballot, id(from)) {
             return self.send(to, from, op, Body::Refused(ballot, seen));
         }
         replica.ceiling_requested = replica.ceiling_requested.max(ballot.0);
@@ -71,7 +71,7 @@ impl World {
         }
         let (purged, rec) = (replica.purged(self.broken), replica.taken());
         let seen = rec.map_or(Timestamp::ZERO, |rec| rec.stored.0);
-        let body = match seen < ballot && replica.promises.grant(T, ballot) {
+        let body = match seen < ballot && replica.promises.grant(KEY, ballot) {
             true => Body::Promise(ballot, purged, rec),
             false => Body::Refused(ballot, seen),
         };
@@ -85,15 +85,15 @@ impl World {
         let (ballot, nobody) = (rec.stored.0, NodeId(0));
         let is_taken = match broken {
             Broken::Promises => is_above,
-            Broken::Ahead => is_above && replica.promises.may_merge(T, ballot, nobody),
+            Broken::Ahead => is_above && replica.promises.may_merge(KEY, ballot, nobody),
             _ => false,
         };
-        if !is_taken && !replica.promises.accepts(T, ballot, id(from)) {
+        if !is_taken && !replica.promises.accepts(KEY, ballot, id(from)) {
             return false;
         }
         let until = if broken == Broken::Ahead { ballot } else { until };
         replica.ceiling_requested = replica.ceiling_requested.max(until.0);
-        replica.promises.accepted(T, ballot, id(from), until);
+        replica.promises.accepted(KEY, ballot, id(from), until);
         replica.clock = replica.clock.max(ballot.0);
         replica.log.push(rec);
         true
@@ -159,7 +159,7 @@ impl World {
             return;
         }
         let proposer = NodeId(rec.stored.1.origin.0);
-        if replica.promises.may_merge(T, rec.stored.0, proposer) || broken == Broken::Late {
+        if replica.promises.may_merge(KEY, rec.stored.0, proposer) || broken == Broken::Late {
             self.log(at, rec);
         } else if replica.ops.values().all(|op| op.event.is_some()) {
             self.begin(at, Goal::Mend(rec.stored.0), None);

@@ -499,7 +499,7 @@ impl<D: Disk, R: Runtime> Merge<D, R> {
         let is_safe = match self.path {
             _ if !self.holders.contains(&self.own) => true,
             Path::Fenced => {
-                !self.evidence.borrow().is_abandoned && self.late.keep_unpromised(token)
+                !self.evidence.borrow().is_abandoned && self.late.keep_unpromised(record)
             }
             // Every own write has a voucher, so the lost record was no newer.
             Path::Short | Path::Unfenced { .. } => !is_latest && shard.has_seen(token, record.dot),

@@ -201,8 +201,8 @@ impl Paxos {
             [false, true].map(|is_put| WriteSample { began, bytes: 0, count: 0, is_put });
         for at in positions(chosen) {
             let write = &mut batch.proposer.writes[at];
-            let (token, version) = (write.token, write.version);
-            let FollowingWrite { place, ref key, ref value, .. } = write.payload;
+            let version = write.version;
+            let FollowingWrite { place, key_token, ref key, ref value, .. } = write.payload;
             samples[usize::from(write.payload.write.is_put)].add(key.len() + value.len());
             if let Some(until) = write.until.filter(|until| *until > version.0) {
                 self.recent.keep_record(&record(write, &batch.route, &batch.bytes), epoch, until);
@@ -217,7 +217,7 @@ impl Paxos {
                 WriteInfo { context, ..write_info(cx, version, batch.proposer.acks(at), &[]) };
             cx.watched.usage.get_mut().enter(namespace);
             clients.answer(cx, origin, &Answer::Written(info));
-            if let Some(next) = self.queues.release(token, place) {
+            if let Some(next) = self.queues.release(key_token, place) {
                 self.take_turn(cx.moment(), next);
             }
         }
@@ -256,7 +256,7 @@ impl Paxos {
         let slot = self.operations.find(id).expect("an operation ends in its steps");
         let first = self.operations[slot].pop_step_if(|_| true);
         assert_eq!(first, Some(Step::Line), "a write begins by joining its queue");
-        self.queues.hand_over(token, place, slot);
+        self.queues.hand_over(begun.key_token, place, slot);
         self.operations[slot].offered = (fate == Fate::Offered).then_some(version);
         let moment = cx.moment();
         self.operations.drive(slot, |machine, out| write.continue_as(fate, machine, moment, out));

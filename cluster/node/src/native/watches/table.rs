@@ -18,6 +18,7 @@ use annulus_engine::model::{Instant, NamespaceId, Token, TokenRange};
 use annulus_net::server_connection::Ticket;
 use annulus_net::wire::fields::Version;
 use annulus_net::wire::internal::WatchKind;
+use smallvec::SmallVec;
 
 use crate::delivery::answer::{ConnectionKey, Origin};
 use crate::requests::feed::query::{TurnRequest, TurnStep};
@@ -25,7 +26,7 @@ use crate::timeouts::{WATCH_POLL_NANOS, WATCH_REREAD_MS};
 
 /// The memory of a waiter, and of a key apart from its bytes, including their shares of the trees.
 const WAITER_BYTES: usize = 352;
-const KEY_BYTES: usize = 672;
+const KEY_BYTES: usize = 696;
 /// Most keys that are searched for a request to displace.
 const SEARCHED_KEYS_MAX: usize = 1024;
 
@@ -35,6 +36,12 @@ pub(crate) struct KeyName {
     pub(crate) namespace: NamespaceId,
     pub(crate) token: Token,
     pub(crate) key: Vec<u8>,
+}
+
+impl KeyName {
+    fn own_token(&self) -> Token {
+        self.token.for_key(self.namespace, &self.key)
+    }
 }
 
 /// A request that waits.
@@ -121,8 +128,8 @@ struct WatchedKey {
 #[derive(Default)]
 pub(crate) struct WatchTable {
     keys: BTreeMap<Rc<KeyName>, WatchedKey>,
-    /// The number of keys of each token. Every write of a watched namespace looks its token up.
-    tokens: AHashMap<Token, u32>,
+    /// The keys by [`Token::for_key`]. Every write of a watched namespace looks its token up.
+    tokens: AHashMap<Token, SmallVec<Rc<KeyName>, 1>>,
     waiters: BTreeMap<WaiterId, Waiter>,
     /// By the ID that the client has given its call, and its key.
     calls: BTreeMap<(u64, Rc<KeyName>), WaiterId>,
@@ -194,7 +201,7 @@ impl WatchTable {
         let shared = Rc::clone(entry.key());
         entry.or_insert_with(|| {
             self.bytes += KEY_BYTES + name.key.len();
-            *self.tokens.entry(name.token).or_default() += 1;
+            self.tokens.entry(name.own_token()).or_default().push(Rc::clone(name));
             WatchedKey::default()
         });
         shared
@@ -316,7 +323,7 @@ impl WatchTable {
         rest.next().map(|(name, _)| &**name).filter(|it| it.namespace == namespace)
     }
 
-    /// Makes the keys of a token stale. Returns whether there may be any.
+    /// Makes the keys with this [`Token::for_key`] stale. Returns whether there may be any.
     #[inline]
     pub(crate) fn invalidate(
         &mut self,
@@ -324,11 +331,12 @@ impl WatchTable {
         token: Token,
         cause: Cause,
     ) -> bool {
-        let is_watched = self.tokens.contains_key(&token);
-        if is_watched {
-            self.invalidate_range(namespace, TokenRange { first: token, last: token }, cause);
+        let Some(names) = self.tokens.get(&token) else { return false };
+        for name in names.iter().filter(|it| it.namespace == namespace) {
+            let key = self.keys.get_mut(name).expect("a listed key is kept");
+            key.invalidate(name, cause, &mut self.queue);
         }
-        is_watched
+        true
     }
 
     pub(crate) fn invalidate_range(
@@ -484,10 +492,11 @@ impl WatchTable {
         }
         self.keys.remove(name);
         self.bytes -= KEY_BYTES + name.key.len();
-        let count = self.tokens.get_mut(&name.token).expect("it was counted");
-        *count -= 1;
-        if *count == 0 {
-            self.tokens.remove(&name.token);
+        let token = name.own_token();
+        let names = self.tokens.get_mut(&token).expect("it was listed");
+        names.retain(|it| it != name);
+        if names.is_empty() {
+            self.tokens.remove(&token);
         }
     }
 }
@@ -495,4 +504,30 @@ impl WatchTable {
 /// When a call began to wait, in microseconds of the shard's monotonic clock, which may have started later.
 pub(crate) fn since_us(now: Instant, waited_us: u64) -> i64 {
     (now.0 / 1000).cast_signed().saturating_sub_unsigned(waited_us)
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_engine::model::items::item_key;
+
+    use super::*;
+
+    #[test]
+    fn write_of_an_item_causes_no_read_of_its_neighbours() {
+        let (mut table, namespace) = (WatchTable::default(), NamespaceId(NamespaceId::ITEMS_BIT));
+        let names = [b"a", b"b"].map(|item| {
+            let key = item_key(b"group", item).unwrap();
+            Rc::new(KeyName { namespace, token: Token::of(namespace, &key, 7), key })
+        });
+        for name in &names {
+            table.pin(name);
+            table.begin_read(|_| None::<()>).unwrap();
+            table.read_succeeded(name, None, 0);
+        }
+        assert!(table.invalidate(namespace, names[1].own_token(), Cause::Change));
+        let reads = std::iter::from_fn(|| table.begin_read(|_| None::<()>)).map(|(name, _)| name);
+        assert_eq!(reads.collect::<Vec<_>>(), names[1..]);
+        table.unpin(&names[0]);
+        assert!(!table.invalidate(namespace, names[0].own_token(), Cause::Change));
+    }
 }

@@ -1,5 +1,5 @@
 //! Lists the tokens that this replica has stored since a position in its ring of changed keys. Shards with watches use
-//! them to decide which keys to read again.
+//! them to decide which keys to read again. An item is listed by its own token (`Token::for_key`), not that of its group.
 //!
 //! Invariant: consecutive replies contain the token of every record that has become visible, or report the gap.
 
@@ -61,7 +61,8 @@ impl Feeds {
             return ChangedTokens { end: last, extent: Extent::Lost, tokens: Vec::new() };
         };
         let (mut end, mut tokens) = (after, Vec::new());
-        for (token, _, offset) in keys.iter() {
+        for (token, key, offset) in keys.iter() {
+            let token = token.for_key(namespace, key);
             end.offset = offset;
             if tokens.last() != Some(&token) {
                 tokens.push(token);

@@ -497,7 +497,14 @@ impl Topology {
     #[inline]
     #[must_use]
     pub fn is_replaced(&self) -> bool {
-        self.replaced.contains(&self.own)
+        self.has_replaced(self.own)
+    }
+
+    /// The same for any node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_replaced(&self, node: NodeId) -> bool {
+        self.replaced.contains(&node)
     }
 
     /// Whether all partitions leave `own`, or have left it: it accepts no more hints.

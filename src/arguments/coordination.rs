@@ -14,6 +14,9 @@ pub struct AddArguments {
     /// The amount, which may be negative.
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     pub delta: i64,
+    /// The item within the group, in a namespace of ordered items.
+    #[arg(long, allow_negative_numbers = true)]
+    pub item: Option<OsString>,
     /// TTL of a new key [default: the namespace's setting].
     #[arg(long, value_name = "TIME")]
     pub ttl: Option<Span>,
@@ -27,6 +30,9 @@ pub struct AddArguments {
 pub struct WatchArguments {
     /// The key to watch.
     pub key: OsString,
+    /// The item within the group, in a namespace of ordered items.
+    #[arg(long, allow_negative_numbers = true)]
+    pub item: Option<OsString>,
     /// Exit after this many lines.
     #[arg(long, value_name = "N")]
     pub limit: Option<usize>,
@@ -43,6 +49,9 @@ pub struct LockArguments {
     /// The program and its arguments.
     #[arg(last = true, required = true)]
     pub program: Vec<OsString>,
+    /// The item within the group, in a namespace of ordered items.
+    #[arg(long, allow_negative_numbers = true)]
+    pub item: Option<OsString>,
     /// How long the lock outlives a crash.
     #[arg(long, value_name = "TIME", default_value = "10s")]
     pub ttl: Span,

@@ -13,6 +13,7 @@ use crate::cli::{Exit, Failure, Outcome, data};
 pub(super) fn run(arguments: &AddArguments) -> Outcome {
     let key = data::key(&arguments.key)?;
     let namespace = connect_to_namespace(&arguments.server, &arguments.namespace, TIMEOUT_LONG)?;
+    let key = &data::stored_key(&namespace, key, arguments.item.as_deref())?;
     let options = WriteOptions { ttl: data::ttl(arguments.ttl), ..WriteOptions::default() };
     let sum = namespace.add_with(key, arguments.delta, &options).map_err(failure)?;
     let mut output = Output::stdout();

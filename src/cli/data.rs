@@ -139,7 +139,7 @@ pub(super) fn key(text: &OsStr) -> Result<&[u8], Failure> {
 }
 
 /// The key that is sent for a key and its `--item`.
-fn stored_key(
+pub(super) fn stored_key(
     namespace: &BlockingNamespace,
     key: &[u8],
     item: Option<&OsStr>,

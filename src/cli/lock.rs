@@ -36,6 +36,7 @@ pub(super) fn run(arguments: LockArguments) -> Outcome {
     options.wait = arguments.wait.map(|span| span.0);
     let timeout = options.wait.map_or(TIMEOUT_LONG, |wait| wait.clamp(TIMEOUT_MIN, TIMEOUT_LONG));
     let namespace = connect_to_namespace(&arguments.server, &arguments.namespace, timeout)?;
+    let key = &data::stored_key(&namespace, key, arguments.item.as_deref())?;
     let lock = namespace.lock(key, &options).map_err(failure_to_acquire)?;
     let signals = Signals::catch_with_hangup()?;
     let name = arguments.program[0].display();

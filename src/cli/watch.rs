@@ -14,6 +14,7 @@ use crate::cli::{Exit, Outcome, data};
 pub(super) fn run(arguments: &WatchArguments) -> Outcome {
     let key = data::key(&arguments.key)?;
     let namespace = connect_to_namespace(&arguments.server, &arguments.namespace, TIMEOUT_LONG)?;
+    let key = &data::stored_key(&namespace, key, arguments.item.as_deref())?;
     // A watch would wait silently for a cluster that is unavailable.
     namespace.get(key).map_err(failure)?;
     let (mut output, mut printed) = (Output::stdout(), Ok(()));

@@ -64,4 +64,10 @@ pub enum SafetyRule {
     CompareBase,
     /// The version of an offer that the own log lacks stays reserved until a greater record is there.
     ReserveOffered,
+    /// A page reads a linearizable key again if its replicas differ.
+    SettleDisputed,
+    /// While its partition moves, a linearizable range read gets every item from both sets of replicas.
+    SettleMoving,
+    /// A replica syncs its log before its page counts for a linearizable range read.
+    SyncRanges,
 }

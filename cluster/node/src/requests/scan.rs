@@ -36,8 +36,10 @@ use crate::context::{Context, TaskOwner};
 use crate::delivery::answer::{Origin, Sender};
 use crate::delivery::mesh::overloaded;
 use crate::delivery::reply::deadline_overload;
+use crate::lifecycle::SafetyRule;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::Stage;
+use crate::replica::voting;
 use crate::requests::admission::admit::{self, DataRequest};
 use crate::requests::scan::page::{LocalPage, PageRequest, PageStep, Quorum, ScanResult};
 
@@ -157,6 +159,9 @@ fn read_local_page<D: Disk, R: Runtime>(
             Err(failure) => return cx.refuse_later(request.origin, failure),
         };
     let register = (settings.mode == Mode::Linearizable).then(|| cx.expiry_view());
+    let must_sync = range::is_linearizable(&request, settings)
+        && voting::must_sync(cx)
+        && cx.services.obeys(SafetyRule::SyncRanges);
     let Some(replicas) = PageReplicas::choose(cx, &request, settings, level) else {
         return quorum::pause_or_refuse(cx, request);
     };
@@ -202,6 +207,9 @@ fn read_local_page<D: Disk, R: Runtime>(
         let mut read = local::read(&shard, &scan, &replicas, &format, unseen.as_ref(), page).await;
         if unseen.is_some_and(|it| !it.is_valid()) {
             read = local::read(&shard, &scan, &replicas, &format, None, second_page).await;
+        }
+        if must_sync && let Err(error) = shard.wait_durable(shard.appended()).await {
+            read = Err(error);
         }
         let (local, last) = match read {
             Ok((local, last)) => (Ok(local), last),

@@ -15,24 +15,21 @@ use crate::metadata::upgrade::Feature;
 pub(crate) fn enable_items(schema: &mut Schema, name: &str) -> Result<(), Refusal> {
     let index = schema.index(name)?;
     let namespace = &schema.namespaces[index];
-    if namespace.mode == Mode::Linearizable {
-        return Err(Refusal::Invalid(
-            "a namespace of ordered items cannot be linearizable, because a range read is not atomic; use \
-             --mode lww or --mode siblings"
-                .to_owned(),
-        ));
-    }
     if name.strip_prefix("redis-").is_some_and(|number| number.parse::<u64>().is_ok()) {
         return Err(Refusal::Invalid(format!(
             "`{name}` is the name of a Redis database, which cannot have ordered items; choose another name"
         )));
     }
-    if !schema.has(Feature::Items) {
+    let (feature, kind) = match namespace.mode {
+        Mode::Linearizable => (Feature::LinearizableItems, "linearizable namespace"),
+        Mode::Lww | Mode::Siblings => (Feature::Items, "namespace"),
+    };
+    if !schema.has(feature) {
         return Err(Refusal::State(format!(
-            "cannot create a namespace of ordered items: they require format version {required}, and the \
+            "cannot create a {kind} of ordered items: they require format version {required}, and the \
              cluster has version {}; run `annulus finalize` once every node runs this version",
             schema.level,
-            required = Feature::Items.level()
+            required = feature.level()
         )));
     }
     schema.change_id(index, NamespaceId(namespace.id.0 | NamespaceId::ITEMS_BIT));
@@ -62,11 +59,23 @@ mod tests {
         let mut schema = Schema::new(Compression::Lz4);
         assert!(matches!(create(&schema, "chat", Mode::Lww), Err(Refusal::State(_))));
         schema.raise(Feature::Items.level());
-        assert!(create(&schema, "chat", Mode::Linearizable).is_err());
         assert!(create(&schema, "redis-3", Mode::Lww).is_err());
         let mut schema = create(&schema, "chat", Mode::Siblings).unwrap();
         let linearizable = Settings { mode: Some(Mode::Linearizable), ..Settings::default() };
         assert!(schema.set("chat", &linearizable).is_err());
+    }
+
+    #[test]
+    fn linearizable_items_wait_for_their_format_version() {
+        let mut schema = Schema::new(Compression::Lz4);
+        schema.raise(Feature::LinearizableItems.level() - 1);
+        let refusal = create(&schema, "chat", Mode::Linearizable).unwrap_err();
+        assert!(matches!(refusal, Refusal::State(it) if it.contains("`annulus finalize`")));
+        schema.raise(Feature::LinearizableItems.level());
+        let schema = create(&schema, "chat", Mode::Linearizable).unwrap();
+        let chat = schema.by_name("chat").unwrap();
+        assert!(chat.id.has_items() && chat.mode == Mode::Linearizable);
+        assert_eq!(Schema::decode(&schema.encode(), Path::new("NAMESPACES")).unwrap(), schema);
     }
 
     #[test]

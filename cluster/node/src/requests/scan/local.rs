@@ -40,7 +40,7 @@ pub(super) async fn read<D: Disk, R: Runtime>(
     let mut filler = Filler {
         shard,
         format,
-        lists_keys: !replicas.peers.is_empty(),
+        lists_keys: !replicas.peers.is_empty() || replicas.requires_chosen,
         local: LocalPage::new(page),
         previous: None,
         deferred: None,
@@ -96,7 +96,7 @@ pub(super) async fn read<D: Disk, R: Runtime>(
 struct Filler<'a, D: Disk, R: Runtime> {
     shard: &'a Shard<D, R>,
     format: &'a PageFormat,
-    /// Whether the page will be compared with those of other replicas.
+    /// Whether the page will be checked before it is sent.
     lists_keys: bool,
     local: LocalPage,
     /// The last record that was added. Its key is kept only if it is an item.

@@ -156,12 +156,14 @@ pub(crate) struct Quorum {
     pub(crate) last: Token,
     /// Whether each of them could be replaced by another healthy replica.
     pub(crate) has_spare: bool,
+    /// For a linearizable range read, the topology generation that selected them.
+    pub(crate) generation: Option<u32>,
 }
 
 impl Quorum {
     /// The local replica is enough, up to this token.
     pub(crate) fn local(last: Token) -> Quorum {
-        Quorum { peers: Vec::new(), last, has_spare: false }
+        Quorum { peers: Vec::new(), last, has_spare: false, generation: None }
     }
 }
 
@@ -315,6 +317,17 @@ pub(crate) struct Comparison {
 }
 
 impl Comparison {
+    /// Makes the reply read every key, because the agreement of these replicas does not show that a record is chosen.
+    pub(crate) fn doubt_all(&mut self) {
+        self.local.iter_mut().chain(self.remote.values_mut()).for_each(|copies| copies.equal = 0);
+    }
+
+    /// Takes the local record of every key. Only a test of the checkers does that.
+    pub(crate) fn trust_local(&mut self) {
+        self.local.iter_mut().for_each(|copies| copies.equal = self.replica_count);
+        self.remote.clear();
+    }
+
     /// Makes the reply read the linearizable keys whose delete some replica lacks, unless it may have purged the delete.
     /// Such a delete may never be chosen, and a replica outside the quorum may still have the value.
     pub(crate) fn doubt_partial_deletes(
@@ -358,7 +371,7 @@ struct Copies {
 
 impl Copies {
     fn new(first: Summary, local: Option<Range<PageMark>>) -> Copies {
-        let equal = usize::from(first.digest.is_some());
+        let equal = usize::from(first.agrees(&first));
         let is_deleted_everywhere = first.is_deleted;
         Copies { local, first, newest: first.version, equal, is_deleted_everywhere }
     }

@@ -52,12 +52,20 @@ const LATE_ATTEMPTS_MAX: u8 = 6;
 const UNACCEPTED_LOSS: &str = "cannot read linearizable keys: damage may have lost writes, and that loss has not been \
                                accepted; follow the advice of `annulus status`";
 
+fn is_linearizable<D: Disk, R: Runtime>(cx: &Context<D, R>, request: &PageRequest) -> bool {
+    cx.schema.get(request.namespace).is_some_and(|it| it.mode == Mode::Linearizable)
+}
+
 /// Error message when too few replicas are left.
-fn no_quorum(request: &PageRequest) -> &'static str {
+fn no_quorum(request: &PageRequest, is_linearizable: bool) -> &'static str {
     match request.flags & RANGE {
         0 => {
             "cannot scan: too few replicas are reachable for the namespace's read level; retry, or use \
              `annulus export --single-replica`, which can miss writes"
+        }
+        _ if is_linearizable => {
+            "cannot read the range: no majority of the group's replicas is reachable; retry, or start the nodes \
+             that are down"
         }
         _ => {
             "cannot read the range: too few replicas are reachable for the consistency level; retry, or use \
@@ -80,11 +88,10 @@ pub(super) fn pause_or_refuse<D: Disk, R: Runtime>(
     let is_any_down = replicas.iter().any(|node| !cx.can(*node, PRESENT, None));
     // The node that requests a replica's page may have another replica to use.
     if is_any_down || retry_at > retry_until || request.is_part_of_quorum() {
-        let is_linearizable =
-            cx.schema.get(request.namespace).is_some_and(|it| it.mode == Mode::Linearizable);
+        let is_linearizable = is_linearizable(cx, &request);
         let what = match is_linearizable && cx.schema.reverting_loss().is_some() {
             true => UNACCEPTED_LOSS,
-            false => no_quorum(&request),
+            false => no_quorum(&request, is_linearizable),
         };
         return cx.refuse_later(request.origin, Failure::new(Status::UNAVAILABLE, what));
     }
@@ -131,7 +138,7 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
                 request.origin = origin;
             }
             match local {
-                Ok(local) if quorum.peers.is_empty() => {
+                Ok(local) if quorum.peers.is_empty() && quorum.generation.is_none() => {
                     let next = local.next.as_ref().map(|(token, key)| (*token, key.as_slice()));
                     if !request.is_listing {
                         return clients.answer_page(cx, request.origin, local.page, next);
@@ -168,7 +175,15 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
                 request.basis.iter_mut().for_each(|it| it.basis = None);
                 return request_versions(replication, cx, request, local, quorum, local_nanos);
             }
-            if cx.namespace(request.namespace).is_ok_and(|it| it.mode == Mode::Linearizable) {
+            if quorum.generation.is_some_and(|it| !range::has_same_voters(cx, &request, it))
+                && cx.services.obeys(SafetyRule::SettleMoving)
+            {
+                compared.doubt_all();
+            }
+            if !cx.services.obeys(SafetyRule::SettleDisputed) {
+                compared.trust_local();
+            }
+            if is_linearizable(cx, &request) {
                 let bits = cx.map.partition_bits();
                 compared
                     .doubt_partial_deletes(&local, |it| tracking.purge_floor(it.partition(bits)));
@@ -178,8 +193,9 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
             read_keys(replication, cx, clients, request, page, until);
         }
         PageStep::KeysRead { mut page, replies, until } => {
+            let no_quorum = no_quorum(&request, is_linearizable(cx, &request));
             for reply in &replies {
-                match decode_read(&request, reply.as_ref()) {
+                match decode_read(reply.as_ref(), no_quorum) {
                     Ok(read) => page.add_read(&read),
                     Err(failure) => return clients.answer(cx, request.origin, &failure),
                 }
@@ -338,12 +354,13 @@ fn read_keys<D: Disk, R: Runtime>(
     until: Instant,
 ) {
     let namespace = request.namespace;
+    let level = if is_linearizable(cx, &request) { Level::Quorum } else { request.level() };
     let mut receivers = Vec::new();
     for (token, key) in page.advance().take(READS_AT_ONCE) {
         let flags = OperationFlags::STRICT
             .with_if(Token::of_hashed(namespace, key) == Some(*token), OperationFlags::HASHED)
             .with_if(request.flags & KEYS_ONLY != 0, OperationFlags::VERSION_ONLY);
-        let (level, primary) = (request.level(), Level::Default);
+        let primary = Level::Default;
         let get = Get { token: *token, namespace, key, level, primary, max_staleness_ms: 0, flags };
         let (sender, receiver) = oneshot::channel();
         let mut answer = None;
@@ -368,10 +385,10 @@ fn read_keys<D: Disk, R: Runtime>(
 
 /// The result of a read, or the failure with which the page ends.
 fn decode_read<'a>(
-    request: &PageRequest,
     reply: Option<&'a RawReply>,
+    no_quorum: &'static str,
 ) -> Result<ReadReply<'a>, Answer<'a>> {
-    let lost = || Answer::Failure(Failure::new(Status::UNAVAILABLE, no_quorum(request)));
+    let lost = || Answer::Failure(Failure::new(Status::UNAVAILABLE, no_quorum));
     match reply.ok_or_else(lost)? {
         (status, body) if status.class() == Class::Answered => {
             ReadReply::decode(body).map_err(|_| lost())

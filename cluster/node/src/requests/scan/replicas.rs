@@ -22,6 +22,7 @@ use crate::delivery::answer::Origin;
 use crate::metadata::namespaces::{Level, Mode, Namespace, QuorumRule};
 use crate::requests::coordinator::current::ReplicaStates;
 use crate::requests::scan::page::{PageRequest, Quorum};
+use crate::requests::scan::range;
 
 /// The replicas that were chosen for one page, and the consistency level that they must meet.
 pub(super) struct PageReplicas {
@@ -33,6 +34,8 @@ pub(super) struct PageReplicas {
     pub(super) peers: Vec<NodeId>,
     /// Whether each peer could be replaced by another healthy replica.
     pub(super) has_spare: bool,
+    /// Whether the page may contain only chosen records: see `range.rs`.
+    pub(super) requires_chosen: bool,
     /// The end of the requested range or of this shard's tokens, whichever comes first.
     pub(super) limit: Token,
     /// Whether the local replica counts only in partitions in which it is complete.
@@ -66,6 +69,13 @@ impl PageReplicas {
             && (requires_complete || request.flags & SINGLE_REPLICA == 0)
             && cx.schema.may_revert(request.range);
         if may_revert || (!counts_own && level.is_none()) {
+            return None;
+        }
+        let is_linearizable_range = range::is_linearizable(request, namespace);
+        // Only a force-removed node can miss a whole move, and then takes the old replicas for a majority.
+        if is_linearizable_range
+            && matches!(&request.origin, Origin::Forward { from, .. } if topology.has_replaced(from.node))
+        {
             return None;
         }
         if let (Origin::Forward { from, .. }, Some(level)) = (&request.origin, level)
@@ -110,6 +120,7 @@ impl PageReplicas {
             rule,
             peers,
             has_spare,
+            requires_chosen: is_linearizable_range && !request.is_part_of_quorum(),
             limit,
             requires_complete,
             withheld,
@@ -136,7 +147,8 @@ impl PageReplicas {
 
     /// The quorum of a page that ends at `last` at the latest.
     pub(super) fn into_quorum(self, last: Token) -> Quorum {
-        Quorum { peers: self.peers, last, has_spare: self.has_spare }
+        let generation = self.requires_chosen.then(|| self.topology.generation());
+        Quorum { peers: self.peers, last, has_spare: self.has_spare, generation }
     }
 
     fn serves(&self, partition: PartitionId, counts_own: bool) -> bool {

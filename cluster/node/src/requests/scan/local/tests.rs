@@ -136,6 +136,7 @@ fn replicas(nodes: u32) -> PageReplicas {
         rule: QuorumRule { n: 3, w: Level::Quorum, r: Level::Quorum },
         peers: vec![NodeId(2)],
         has_spare: true,
+        requires_chosen: false,
         limit: NAMESPACE.placement_group().range().last,
     }
 }

@@ -99,7 +99,6 @@ fn items_work_on_the_command_line_and_survive_export_and_restore() {
         ("range room:7", 2),
         ("del room:7 --to 1", 2),
         ("range room:7 --r 4 --ns chat", 4),
-        ("ns create locks --items --mode linearizable", 2),
         ("ns create redis-1 --items", 2),
         ("ns set chat --mode linearizable", 2),
         ("ns set default --items", 2),

@@ -34,6 +34,7 @@ mod import;
 mod io_backend;
 mod items;
 mod kill_nine;
+mod linearizable_items;
 mod loopback;
 mod manual;
 mod members;

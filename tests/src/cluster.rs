@@ -90,8 +90,9 @@ use items::ItemClients;
 pub(crate) use items::ItemOptions;
 pub use leases::LeaseRules;
 use operator::Operator;
-pub use options::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS};
-use options::{centres, schema};
+pub(crate) use options::has_registers;
+pub use options::{ClusterOptions, FEW, ITEM_REGISTERS, LWW, REGISTERS, SIBLINGS};
+use options::{centres, registers_of, schema};
 pub use planted::PlantedBug;
 use redis::RedisClients;
 pub use redis::RedisOptions;
@@ -326,7 +327,8 @@ impl SimCluster {
         };
         history_log.add_namespace(LWW, rules(Mode::Lww));
         history_log.add_namespace(SIBLINGS, rules(Mode::Siblings));
-        history_log.add_namespace(REGISTERS, rules(Mode::Register));
+        history_log
+            .add_namespace(registers_of(&options.mix).unwrap_or(REGISTERS), rules(Mode::Register));
         history_log
             .add_namespace(FEW, Rules { replicas: options.replicas_few, ..rules(Mode::Lww) });
         let mut network = Network::new(rng.next_u64(), options.conditions);

@@ -14,6 +14,7 @@ mod drives;
 mod hedges;
 mod holes;
 mod incident;
+mod items;
 mod locks;
 mod pipelines;
 mod tables;
@@ -23,7 +24,7 @@ use annulus_engine::sim::Rng;
 
 use crate::checker::{Tally, Violation, describe};
 use crate::cluster::{
-    BackupStats, ClusterOptions, DriveStats, FeedOptions, HedgeStats, REGISTERS, SimCluster,
+    BackupStats, ClusterOptions, DriveStats, FeedOptions, HedgeStats, SimCluster, has_registers,
 };
 use crate::fault_plan::{self, ScenarioEvent, Severity};
 
@@ -285,7 +286,7 @@ impl ClusterScenario {
     }
 
     fn has_registers(&self) -> bool {
-        self.options.mix.targets.iter().any(|target| target.namespace == REGISTERS)
+        self.options.mix.targets.iter().any(|target| has_registers(target.namespace))
     }
 
     /// Draws membership changes, in the first half so that there is time for them, and clock steps.

@@ -89,6 +89,12 @@ impl FeedScenario {
         FeedScenario { cluster: cluster.with_expiring_registers(), feeds }
     }
 
+    /// The same with keys that are ordered items.
+    pub(crate) fn draw_linearizable_items(seed: u64) -> FeedScenario {
+        let FeedScenario { cluster, feeds } = FeedScenario::draw_linearizable(seed);
+        FeedScenario { cluster: cluster.with_item_registers(), feeds }
+    }
+
     /// Runs the scenario, and returns the number of cursors that were checked.
     ///
     /// # Errors

@@ -69,6 +69,14 @@ pub const SCENARIOS: &[Scenario] = &[
     other("redis", run_redis, 0..16),
     other("increments", run_increments, 0..8),
     other("items", run_items, 0..10),
+    cluster("default-items", ClusterScenario::draw_default_items, 0..20),
+    cluster("register-items", ClusterScenario::draw_register_items, 0..20),
+    Scenario {
+        name: "item-watches",
+        feature_seeds: 0..0,
+        exhaustive_seeds: None,
+        body: Body::Tallied(run_item_watches),
+    },
     Scenario {
         name: "feed",
         feature_seeds: 0..8,
@@ -257,6 +265,11 @@ fn run_watches(seed: u64) -> Tally {
         .run_with_tally()
         .unwrap_or_else(|found| panic!("{found}"))
         .1
+}
+
+fn run_item_watches(seed: u64) -> Tally {
+    let scenario = FeedScenario::draw_linearizable_items(seed);
+    scenario.run_with_tally().unwrap_or_else(|found| panic!("{found}")).1
 }
 
 fn run_availability(seed: u64) {

@@ -122,7 +122,7 @@ impl SimCluster {
                 self.history_log.end_read(namespace, read, returned, Answer::NotStarted);
                 continue;
             };
-            let values = restored.contents.values.get(&(namespace, key_name(key)));
+            let values = restored.contents.values.get(&(namespace, key_name(namespace, key)));
             let values =
                 values.into_iter().flatten().map(|it| (it.version, it.expiry_ms, &it.value[..]));
             let values = self.history_log.seen(key, values);

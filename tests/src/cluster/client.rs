@@ -12,14 +12,14 @@ use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::sim::Rng;
 use annulus_net::client_connection::{ClientConnection, Event as WireEvent};
 use annulus_net::wire::fields::OnceId;
-use annulus_net::wire::hello::{FEATURE_DEADLINE, FEATURE_ONCE, Hello};
+use annulus_net::wire::hello::{FEATURE_DEADLINE, FEATURE_ITEMS, FEATURE_ONCE, Hello};
 use annulus_net::wire::operation::Operation;
 use annulus_net::wire::request::Outgoing;
 use annulus_net::wire::status::{Class, Status};
 use annulus_node::ConnectionKey;
 
-use super::REGISTERS;
 use super::burst::Burst;
+use super::has_registers;
 use super::history_log::{HistoryLog, OwnedRequest, PendingCall};
 use super::scans::{PendingScan, ScanMix};
 use super::watcher::Watcher;
@@ -275,7 +275,7 @@ impl Client {
         let key = ConnectionKey(self.connections_made << 32 | u64::from(self.number));
         let mut out = Vec::new();
         let (name, credential) = ("simulated", &self.credential[..]);
-        let features = FEATURE_ONCE | FEATURE_DEADLINE;
+        let features = FEATURE_ONCE | FEATURE_DEADLINE | FEATURE_ITEMS;
         let hello = Hello { name, features, credential, ..Hello::default() };
         // The client checks its time-outs itself.
         let never = Instant(u64::MAX);
@@ -311,6 +311,7 @@ impl Client {
                 };
                 let scans =
                     self.scans.filter(|it| plan.verb == Verb::Get && self.rng.one_in(it.one_in));
+                let level = plan.level;
                 let plan = if scans.is_some() { ScanMix::strict(plan) } else { plan };
                 let context = (plan.with_context)
                     .then(|| self.contexts.get(&(plan.namespace, plan.key)).cloned())
@@ -320,15 +321,20 @@ impl Client {
                 let target =
                     self.calls.mix().targets.iter().find(|it| it.namespace == plan.namespace);
                 scan = scans.zip(target).map(|(scans, target)| {
-                    scans.extend(call, target.keys, |key| {
+                    let begin = |key| {
                         let get = PlannedCall { key, ..plan };
                         history_log.begin(now, self.number, connection.node, &get, None).0
-                    })
+                    };
+                    let scan = scans.extend(call, target.keys, begin);
+                    match plan.namespace.has_items() {
+                        true => scan.into_range(level, &mut self.rng),
+                        false => scan,
+                    }
                 });
                 (plan, call, request, 0)
             }
         };
-        let is_remembered = plan.namespace == REGISTERS && plan.verb != Verb::Get;
+        let is_remembered = has_registers(plan.namespace) && plan.verb != Verb::Get;
         if let Some(wall_us) = connection.server_time_us.filter(|_| is_remembered)
             && (copies == 0 || !self.keeps_ids)
         {
@@ -517,7 +523,8 @@ impl Client {
             None => history_log.end(&waiting.call, now, status, body),
         };
         if let Some(watcher) = &mut self.watcher
-            && let Some((_, history)) = history_log.histories().find(|(id, _)| *id == REGISTERS)
+            && let Some((_, history)) =
+                history_log.histories().find(|(id, _)| *id == waiting.call.namespace)
             && let Some(what) = watcher.answered(history, waiting.call.event)
         {
             let (node, since) = (history.events[waiting.call.event].node, waiting.call.invoked);

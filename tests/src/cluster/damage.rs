@@ -125,9 +125,9 @@ impl SimCluster {
         let newest: BTreeMap<_, _> =
             candidates.iter().map(|it| ((it.record.namespace, it.record.token), *it)).collect();
         match aim {
-            Aim::Key(namespace, key) => {
-                newest.get(&(namespace, Token::of(namespace, &key_name(key), HASH_SEED))).copied()
-            }
+            Aim::Key(namespace, key) => newest
+                .get(&(namespace, Token::of(namespace, &key_name(namespace, key), HASH_SEED)))
+                .copied(),
             Aim::Previous => newest.get(&self.last_victim).copied(),
             Aim::BelowPrevious => {
                 let covers = |it: &StoredBlock| it.tokens.contains(self.last_victim.1);
@@ -174,9 +174,11 @@ impl SimCluster {
             destroyed.len()
         ));
         let (surveys, partitioning) = (self.survey_members(), self.partitioning());
-        let of_key = |namespace: NamespaceId, token: Token| {
+        let of_key = |namespace: NamespaceId, token: Token, key: &[u8]| {
+            let own_token = token.for_key(namespace, key);
             let partition = token.partition(partitioning.bits);
-            let is_of_key = |it: &&StoredRecord| (it.namespace, it.token) == (namespace, token);
+            let is_of_key =
+                |it: &&StoredRecord| (it.namespace, it.own_token) == (namespace, own_token);
             let newest = |it: &Survey| it.records().filter(is_of_key).map(|it| it.version).max();
             let on_disk = |(node, shards): &(u32, Vec<Survey>)| {
                 let count = u32::try_from(shards.len()).expect("a few shards");

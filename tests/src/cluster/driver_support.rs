@@ -44,7 +44,7 @@ impl ClientMap {
     }
 
     pub(crate) fn first_replica(&self, plan: &PlannedCall) -> Replica {
-        self.replicas(Token::of(plan.namespace, &key_name(plan.key), HASH_SEED))[0]
+        self.replicas(Token::of(plan.namespace, &key_name(plan.namespace, plan.key), HASH_SEED))[0]
     }
 }
 

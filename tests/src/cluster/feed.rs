@@ -18,7 +18,7 @@ use super::client::{Client, ClientAction};
 use super::history_log::key_name;
 use super::watcher::Watcher;
 use super::wires::Output;
-use super::{FEW, LWW, REGISTERS, SimCluster, host};
+use super::{FEW, ITEM_REGISTERS, LWW, REGISTERS, SimCluster, has_registers, host};
 use crate::checker::{self, Violation};
 
 /// The numbers of the readers: above those of operators, and below those of Redis clients.
@@ -120,7 +120,8 @@ impl SimCluster {
         let mut schema =
             (**self.common.schemas[0].as_ref().expect("the first node is a member")).clone();
         let keys = self.mix.targets.iter().map(|target| target.keys).max().unwrap_or(0);
-        let ids: &[_] = if options.is_linearizable { &[REGISTERS] } else { &[LWW, FEW] };
+        let ids: &[_] =
+            if options.is_linearizable { &[REGISTERS, ITEM_REGISTERS] } else { &[LWW, FEW] };
         let found: Vec<_> =
             ids.iter().filter_map(|id| Some((*id, schema.get(*id)?.name.clone()))).collect();
         for namespace in found {
@@ -151,7 +152,7 @@ impl SimCluster {
     /// Adds a client that only watches linearizable keys.
     pub(crate) fn add_watcher(&mut self) {
         let mut mix = self.mix.clone();
-        mix.targets.retain(|target| target.namespace == REGISTERS);
+        mix.targets.retain(|target| has_registers(target.namespace));
         mix.targets.iter_mut().for_each(|target| target.weights = [1, 0, 0, 0, 0]);
         let (number, seed) =
             (u32::try_from(self.clients.len()).expect("a few clients"), self.rng.next_u64());
@@ -236,18 +237,19 @@ impl SimCluster {
     fn difference_from_replicas(&self, reader: &Reader) -> Option<String> {
         let (_, history) = self.histories().find(|(id, _)| *id == reader.namespace)?;
         let mut stored = self.newest_records(reader.namespace);
-        for record in stored.values_mut().filter(|_| reader.namespace == REGISTERS) {
+        for record in stored.values_mut().filter(|_| has_registers(reader.namespace)) {
             *record = with_client_record(&record.as_ref(), |it| it.to_owned());
         }
+        let name_of = |key| key_name(reader.namespace, key);
         let is_exempt = |key: &u32| {
             let version = |it: &Record| it.as_ref().version();
-            let stored = stored.get(&key_name(*key)).map(version);
+            let stored = stored.get(&name_of(*key)).map(version);
             let kept =
-                reader.mirror.get(&key_name(*key)).map(version).filter(|it| Some(*it) > stored);
+                reader.mirror.get(&name_of(*key)).map(version).filter(|it| Some(*it) > stored);
             kept.is_some_and(|it| checker::feed::may_keep_lost_write(history, *key, it.into()))
         };
         let keys = history.placement.tokens.keys().copied();
-        let exempt: Vec<_> = keys.filter(is_exempt).map(key_name).collect();
+        let exempt: Vec<_> = keys.filter(is_exempt).map(name_of).collect();
         // A node whose clock is ahead may have purged a record that expires soon.
         let now = WallMicros(history.latest_wall_us(0, self.now().0));
         let live = |records: &BTreeMap<Vec<u8>, Record>| -> Vec<_> {

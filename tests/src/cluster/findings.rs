@@ -265,7 +265,8 @@ impl SimCluster {
                 Some(_) => format!("namespace {}:", namespace.0),
                 // Comparisons of replicas name the key as the store does.
                 None => {
-                    let name = String::from_utf8_lossy(&history_log::key_name(*key)).into_owned();
+                    let name = String::from_utf8_lossy(&history_log::key_name(*namespace, *key))
+                        .into_owned();
                     format!("namespace {} key {name:?}", namespace.0)
                 }
             };

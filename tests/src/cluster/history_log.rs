@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use annulus_cluster::Topology;
+use annulus_engine::model::items::item_key;
 use annulus_engine::model::{Dot, Instant, NamespaceId, Timestamp, Token};
 use annulus_engine::sim::Rng;
 use annulus_net::wire::fields::{
@@ -16,7 +17,7 @@ use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
 use annulus_net::wire::response::{ReadReply, ValueRef, decode_failure, decode_write};
 use annulus_net::wire::status::{Class, Status};
 
-use super::{PlantedBug, REGISTERS, SIBLINGS};
+use super::{PlantedBug, SIBLINGS, has_registers};
 use crate::calls::{PlannedCall, Verb};
 use crate::checker::levels;
 use crate::checker::losses::KeyFaults;
@@ -97,8 +98,17 @@ impl OwnedRequest {
     }
 }
 
-pub(super) fn key_name(key: u32) -> Vec<u8> {
-    format!("key-{key:03}").into_bytes()
+/// In a namespace of ordered items, this many consecutive keys form a group.
+pub(super) const GROUP_SIZE: u32 = 8;
+
+pub(super) fn key_name(namespace: NamespaceId, key: u32) -> Vec<u8> {
+    let name = format!("key-{key:03}").into_bytes();
+    match namespace.has_items() {
+        true => {
+            item_key(format!("group-{}", key / GROUP_SIZE).as_bytes(), &name).expect("it is short")
+        }
+        false => name,
+    }
 }
 
 /// The bytes of a value: its number, and further bytes derived from it.
@@ -164,7 +174,7 @@ impl HistoryLog {
         node: u32,
         now: Instant,
         report: &DamageReport,
-        of_key: impl Fn(NamespaceId, Token) -> KeyDamage,
+        of_key: impl Fn(NamespaceId, Token, &[u8]) -> KeyDamage,
     ) {
         for (namespace, history) in &mut self.histories {
             let fault = history.damage.len();
@@ -172,8 +182,9 @@ impl HistoryLog {
             history.marks.push(Mark::Damaged { node, fault, at: now.0 });
             let keys = history.placement.tokens.iter();
             let keys = keys.filter(|(key, _)| history.is_in_damage(**key, fault));
-            history.damage[fault].keys =
-                keys.map(|(key, token)| (*key, of_key(*namespace, *token))).collect();
+            history.damage[fault].keys = keys
+                .map(|(key, token)| (*key, of_key(*namespace, *token, &key_name(*namespace, *key))))
+                .collect();
         }
     }
 
@@ -290,17 +301,17 @@ impl HistoryLog {
             level => level,
         };
         // A client sends a linearizable write again with a new deadline.
-        let is_timed = self.has_timed_writes && plan.namespace != REGISTERS;
+        let is_timed = self.has_timed_writes && !has_registers(plan.namespace);
         let deadline = is_timed.then_some(now.0 + plan.deadline_ms * 1_000_000);
         let is_strict = plan.flags.has(OperationFlags::STRICT) || level == Level::Each;
         history
             .requests
             .insert(event, Request { level, primary: plan.primary, is_strict, deadline });
-        let token = Token::of(plan.namespace, &key_name(plan.key), HASH_SEED);
+        let token = Token::of(plan.namespace, &key_name(plan.namespace, plan.key), HASH_SEED);
         history.placement.tokens.insert(plan.key, token);
         let plan = self.planted_bug.map_or(*plan, |bug| bug.alter_call(*plan, history));
         let tests_one_replica = condition != Condition::Always
-            && plan.namespace != REGISTERS
+            && !has_registers(plan.namespace)
             && !(plan.namespace == SIBLINGS && context.is_some());
         // Most are sent as a restore sends them.
         let is_loaded = tests_one_replica && !self.next_value.is_multiple_of(3);
@@ -308,7 +319,7 @@ impl HistoryLog {
         let is_inexact = tests_one_replica && !flags.has(OperationFlags::STALE_OK);
         let request = OwnedRequest {
             namespace: plan.namespace,
-            key: key_name(plan.key),
+            key: key_name(plan.namespace, plan.key),
             verb: plan.verb,
             value,
             ttl_ms: plan.ttl_ms,

@@ -10,6 +10,7 @@ use annulus_cluster::rebalance::window::BYTES_PER_SHARD;
 use annulus_cluster::{NodeInfo, Weight};
 use annulus_engine::model::NamespaceId;
 use annulus_engine::options::Durability;
+use annulus_node::commands::{ItemsCreation, NsChange};
 use annulus_node::internal::SafetyRule;
 use annulus_node::metadata::compression::Compression;
 use annulus_node::metadata::namespaces::{
@@ -28,6 +29,8 @@ pub const SIBLINGS: NamespaceId = NamespaceId(8);
 
 /// The namespace whose keys are linearizable registers. Exists only if the mix of calls uses it.
 pub const REGISTERS: NamespaceId = NamespaceId(16);
+/// Takes the place of [`REGISTERS`] in a mix whose registers are ordered items.
+pub const ITEM_REGISTERS: NamespaceId = NamespaceId(REGISTERS.0 | NamespaceId::ITEMS_BIT);
 
 /// A last-write-wins namespace with a different number of replicas. Exists only if
 /// [`ClusterOptions::replicas_few`] is set.
@@ -204,6 +207,16 @@ impl ClusterOptions {
     }
 }
 
+/// Whether the namespace is linearizable.
+pub(crate) fn has_registers(namespace: NamespaceId) -> bool {
+    [REGISTERS, ITEM_REGISTERS].contains(&namespace)
+}
+
+/// The linearizable namespace of a mix.
+pub(super) fn registers_of(mix: &CallMix) -> Option<NamespaceId> {
+    mix.targets.iter().map(|target| target.namespace).find(|it| has_registers(*it))
+}
+
 /// The data centre of a node, given the number of data centres; 0 counts as 1.
 pub(super) fn data_centre(node: u32, count: usize) -> String {
     if count > 1 && node % 2 == 1 { "far".to_owned() } else { "dc".to_owned() }
@@ -248,8 +261,8 @@ pub(super) fn schema(options: &ClusterOptions, partition_bits: u32) -> Schema {
         Settings { mode: Some(NamespaceMode::Siblings), availability, ..settings.clone() };
     let made = schema.create("siblings", &siblings, Compression::None);
     assert_eq!(made, Ok(SIBLINGS));
-    if options.mix.targets.iter().any(|target| target.namespace == REGISTERS) {
-        let registers = Settings { mode: Some(NamespaceMode::Linearizable), ..settings };
+    let registers = Settings { mode: Some(NamespaceMode::Linearizable), ..settings };
+    if registers_of(&options.mix) == Some(REGISTERS) {
         let made = schema.create("registers", &registers, Compression::None);
         assert_eq!(made, Ok(REGISTERS));
     }
@@ -283,6 +296,14 @@ pub(super) fn schema(options: &ClusterOptions, partition_bits: u32) -> Schema {
     schema.raise(options.older_format);
     if schema.lacks_secret() {
         schema.add_secret(CLUSTER_SECRET);
+    }
+    if registers_of(&options.mix) == Some(ITEM_REGISTERS) {
+        let creation =
+            ItemsCreation::new(NsChange { name: "registers".to_owned(), settings: registers });
+        let ordinary = creation.ordinary().apply(&schema, Compression::None);
+        let created = creation.complete(ordinary.expect("the name is free"));
+        schema = created.expect("the cluster is finalized").changed.expect("it is new");
+        assert!(schema.get(ITEM_REGISTERS).is_some());
     }
     if options.users { users::with_users(schema) } else { schema }
 }

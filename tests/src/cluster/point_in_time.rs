@@ -16,7 +16,7 @@ use annulus_engine::model::{Instant, NamespaceId, Timestamp, WallMicros};
 use super::archives::{Stored, StoredBackup, archive_name};
 use super::backup_target::Restored;
 use super::history_log::key_name;
-use super::{REGISTERS, SIBLINGS, SimCluster};
+use super::{SIBLINGS, SimCluster, has_registers};
 use crate::checker::{Violation, restore};
 use crate::history::{Answer, EventId, Reading, Seen};
 
@@ -63,7 +63,7 @@ impl SimCluster {
         for target in &self.mix.targets.clone() {
             for key in 0..target.keys {
                 // A restore may contain a value that a register has accepted and not yet chosen.
-                let is_read = target.namespace != REGISTERS;
+                let is_read = !has_registers(target.namespace);
                 let read = is_read
                     .then(|| self.history_log.begin_read(now, client, target.namespace, key));
                 reads.push((target.namespace, key, read));
@@ -171,7 +171,7 @@ impl SimCluster {
         let mut found: BTreeMap<NamespaceId, Vec<(u32, Vec<Seen>)>> = BTreeMap::new();
         let exact = point.reads.iter().filter(|it| !restored.contents.damaged.contains(&it.0));
         for &(namespace, key, read) in exact {
-            let values = restored.contents.values.get(&(namespace, key_name(key)));
+            let values = restored.contents.values.get(&(namespace, key_name(namespace, key)));
             let values =
                 values.into_iter().flatten().map(|it| (it.version, it.expiry_ms, &it.value[..]));
             let values = self.history_log.seen(key, values);

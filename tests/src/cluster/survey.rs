@@ -25,7 +25,7 @@ use annulus_net::wire::fields::Version;
 use annulus_node::with_client_record;
 
 use super::host::{identity, shard_dir};
-use super::{REGISTERS, SimCluster};
+use super::{SimCluster, has_registers};
 use crate::network::ShardAddress;
 
 /// A record in a table or in the log.
@@ -39,6 +39,8 @@ pub struct StoredRecord {
     pub version: Version,
     /// The writes that it contains, under the versions that clients know. Only siblings are more than one.
     pub writes: Vec<Version>,
+    /// See [`Token::for_key`].
+    pub(super) own_token: Token,
     partition_generation: u32,
 }
 
@@ -152,7 +154,7 @@ impl StoredRecord {
         let writes = if record.kind == Kind::Siblings {
             let state = KeyState::of_record(record).expect("the record has a valid checksum");
             state.siblings().iter().map(|it| it.version().into()).collect()
-        } else if record.namespace == REGISTERS {
+        } else if has_registers(record.namespace) {
             vec![with_client_record(record, |it| it.version().into())]
         } else {
             vec![record.version().into()]
@@ -162,6 +164,7 @@ impl StoredRecord {
             namespace: record.namespace,
             version: record.version().into(),
             writes,
+            own_token: record.token.for_key(record.namespace, record.key),
             partition_generation: record.incarnation,
         }
     }

@@ -573,7 +573,7 @@ impl ClusterScenario {
 }
 
 /// Most calls of clients go to a few keys that are registers.
-fn call_registers(options: &mut ClusterOptions, rng: &mut Rng) {
+pub(super) fn call_registers(options: &mut ClusterOptions, rng: &mut Rng) {
     options.durability = Durability::Sync;
     let target = Target {
         namespace: REGISTERS,

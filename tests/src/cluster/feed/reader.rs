@@ -11,7 +11,7 @@ use annulus_net::changes_reader::{ChangesReader, LaneId, Until};
 use annulus_net::client_connection::{ClientConnection, Event as WireEvent};
 use annulus_net::wire::changes::{Exceptions, Watermark};
 use annulus_net::wire::fields::Version;
-use annulus_net::wire::hello::Hello;
+use annulus_net::wire::hello::{FEATURE_ITEMS, Hello};
 use annulus_net::wire::request::{Admin, Outgoing};
 use annulus_net::wire::response::decode_failure;
 use annulus_net::wire::status::{Class, Status};
@@ -198,7 +198,12 @@ impl Reader {
         self.connections_made += 1;
         let key = ConnectionKey(self.connections_made << 32 | u64::from(self.number));
         let mut out = Vec::new();
-        let hello = Hello { name: "mirror", credential: &self.credential, ..Hello::default() };
+        let hello = Hello {
+            name: "mirror",
+            features: FEATURE_ITEMS,
+            credential: &self.credential,
+            ..Hello::default()
+        };
         let wire = ClientConnection::new(&hello, Instant(u64::MAX), &mut out);
         self.next_at = now.after_nanos(REQUEST_NANOS);
         self.connection = Some(Connection {
@@ -349,8 +354,12 @@ impl Reader {
             return;
         };
         (self.cursor, self.exceptions) = (Some(cursor), exceptions);
-        let version_of =
-            |key| Some((key, Version::from(self.mirror.get(&key_name(key))?.as_ref().version())));
+        let version_of = |key| {
+            Some((
+                key,
+                Version::from(self.mirror.get(&key_name(self.namespace, key))?.as_ref().version()),
+            ))
+        };
         let checkpoint = Checkpoint {
             at: now.0,
             cursor: cursor.timestamp,

@@ -13,7 +13,7 @@ use super::connection::Greeting;
 use super::{AttemptReply, MS, Step};
 use crate::calls::{PlannedCall, Verb};
 use crate::cluster::history_log::{OwnedRequest, PendingCall};
-use crate::cluster::{ClusterOptions, LWW, REGISTERS};
+use crate::cluster::{ClusterOptions, LWW, has_registers};
 use crate::history::{BoundedCall, EventId, FLOOR_KEPT_NANOS};
 
 const MARGIN_US_MAX: u64 = 100_000;
@@ -113,7 +113,7 @@ impl Writer {
         match (plan.namespace, plan.verb) {
             (_, Verb::Get) if self.hedges_reads => Safeguard::ReadOnly,
             (_, Verb::Get) => Safeguard::Nothing,
-            (REGISTERS, _) => Safeguard::Key { above: 0 },
+            (namespace, _) if has_registers(namespace) => Safeguard::Key { above: 0 },
             // The other writes carry only a floor, as without the option `RepeatWrites`.
             (LWW, Verb::Put | Verb::Delete) if !self.rng.one_in(6) => Safeguard::Cap,
             _ => Safeguard::Nothing,
@@ -203,7 +203,7 @@ impl HedgedCall {
             self.keyed = Some((event, request.clone()));
         }
         let (has_feature, mut is_repeated) = (greeting.features & FEATURE_HEDGE != 0, false);
-        if has_feature && !event.is_read && self.plan.namespace == REGISTERS {
+        if has_feature && !event.is_read && has_registers(self.plan.namespace) {
             is_repeated = self.attempts.iter().any(Attempt::may_be_applied);
             let flags = request.flags.with_if(is_repeated, OperationFlags::REPEATED);
             request.flags = flags.with_if(writer.rng.one_in(2), OperationFlags::DIRECT);

@@ -7,7 +7,7 @@ use annulus_engine::model::Instant;
 use annulus_engine::sim::Rng;
 use annulus_net::client_connection::{ClientConnection, Event, Lost};
 use annulus_net::wire::hello::{
-    FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_HEDGED, FEATURE_ONCE, Hello,
+    FEATURE_DEADLINE, FEATURE_HEDGE, FEATURE_HEDGED, FEATURE_ITEMS, FEATURE_ONCE, Hello,
 };
 use annulus_net::wire::operation::Operation;
 use annulus_net::wire::request::Outgoing;
@@ -61,7 +61,8 @@ impl AttemptConnection {
         deadline: Instant,
         step: &mut Step<'_>,
     ) -> AttemptConnection {
-        let features = FEATURE_ONCE | FEATURE_DEADLINE | FEATURE_HEDGE | FEATURE_HEDGED;
+        let features =
+            FEATURE_ONCE | FEATURE_DEADLINE | FEATURE_HEDGE | FEATURE_HEDGED | FEATURE_ITEMS;
         let (hello, mut out) =
             (Hello { name: "hedging", features, ..Hello::default() }, Vec::new());
         let wire = ClientConnection::new(&hello, deadline, &mut out);

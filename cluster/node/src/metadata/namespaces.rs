@@ -397,11 +397,6 @@ impl Schema {
         self.id_ranges.owner(id).filter(|current| id < *current).unwrap_or(id)
     }
 
-    /// Whether ID 0 leads to this namespace although that had another mode under that ID.
-    pub(crate) fn is_converted_default(&self, namespace: &Namespace) -> bool {
-        namespace.name == DEFAULT_NAME && self.first_id(namespace.id).0 != 0
-    }
-
     /// The ID that the namespace with this current ID was created with. HELLO reports it, because every node knows it.
     #[inline]
     #[must_use]

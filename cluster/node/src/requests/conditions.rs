@@ -15,7 +15,7 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::metadata::namespaces::{Mode, Namespace};
+use crate::metadata::namespaces::{DEFAULT_NAME, Mode, Namespace};
 use crate::metadata::upgrade::Feature;
 
 /// The refusal of a write, with a message that names its namespace.
@@ -42,8 +42,9 @@ pub(super) fn check<D: Disk, R: Runtime>(
         false if options.once.is_some() => Mode::Linearizable,
         false => namespace.mode,
     };
-    // The driver resends this write in a way that is safe only in the old mode. This status makes it read the new one.
-    if assumed_mode != namespace.mode && cx.schema.is_converted_default(namespace) {
+    // The driver resends this write in a way that is safe only in the mode that it assumes. Only ID 0 can have had another
+    // mode: before a conversion, or on an empty node of a bootstrap list. This status makes the driver read the mode again.
+    if assumed_mode != namespace.mode && namespace.name == DEFAULT_NAME {
         let message = "the mode of the namespace `default` has changed; open it again".to_owned();
         return Err(ModeRefusal { status: Status::NO_NAMESPACE, message });
     }

@@ -77,7 +77,9 @@ impl Identity {
         else {
             return false;
         };
-        self.latest.fetch_max(pack(id, mode), Ordering::Relaxed);
+        // An empty node of a bootstrap list can have reported another mode for the same ID.
+        let newer = |old: u64| (old >> 32 <= u64::from(id.0)).then(|| pack(id, mode));
+        let _ = self.latest.try_update(Ordering::Relaxed, Ordering::Relaxed, newer);
         true
     }
 }

@@ -93,6 +93,8 @@ fn cluster_refuses_only_the_conditions_that_it_cannot_make_exact() {
     let aborted = "-EXECABORT Transaction discarded because of previous errors.";
     redis.expect_replies("MULTI|SET k 2|EXEC", &format!("+OK|+QUEUED|{aborted}"));
     redis.expect_replies("EVAL \"return redis.call('get',KEYS[1])\" 1 k|EXISTS c h", "$1|1|:0");
+    redis.expect_replies("MULTI|GET k|DEL k", "+OK|+QUEUED|+QUEUED");
+    assert!(redis.line("EXEC").contains("--mode linearizable"));
     redis.expect_replies("MULTI|DEL k|HSET k a 1|EXEC", "+OK|+QUEUED|+QUEUED|*2|:1|:1");
     redis.expect_replies("DEL k a c|GET b|DBSIZE", ":2|$1|2|:1");
 }

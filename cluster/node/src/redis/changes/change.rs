@@ -147,9 +147,8 @@ impl Change {
         ) && self.watched.is_none()
     }
 
-    /// Whether the value that it writes depends on the key's old value. Its reply, such as the count of DEL, may.
+    /// Whether it writes, and does not begin by overwriting the key. The count that DEL returns needs no condition.
     pub(crate) fn needs_condition(&self, moment: ReplyContext) -> bool {
-        let first_write = self.commands.iter().find(|(command, _)| command.writes());
         let overwrites = |(command, arguments): &(KeyCommand, OwnedArguments)| {
             let arguments = arguments.as_ref();
             let fits = |at: usize| arguments.get(at).len() <= moment.size_max;
@@ -167,7 +166,8 @@ impl Change {
                 _ => false,
             }
         };
-        self.watched.is_some() || first_write.is_some_and(|it| !self.is_blind && !overwrites(it))
+        self.watched.is_some()
+            || (self.writes() && !self.is_blind && !overwrites(&self.commands[0]))
     }
 
     /// A change without commands.

@@ -48,8 +48,8 @@ pub enum NsCommand {
     #[command(after_help = "Examples:\n  \
         annulus ns truncate carts\n  \
         annulus ns truncate default --mode linearizable\n\n\
-        Separate several names with commas. The keys are deleted in one step, and connected \
-        clients see no errors. Requires the `govern` permission.")]
+        Separate several names with commas. The keys are deleted in one step, and clients \
+        stay connected. Requires the `govern` permission.")]
     Truncate(NsTruncateArguments),
     /// Delete a namespace and all its keys.
     #[command(after_help = "Example:\n  \

@@ -186,10 +186,10 @@ fn lww_option(settings: &Settings, n: u8) -> Option<String> {
     levels.or_else(|| is_ap.then(|| "--availability ap".to_owned()))
 }
 
-/// The namespace in another mode, without the settings that this mode does not support.
+/// The namespace in another mode, without the settings that a linearizable namespace does not support or has ignored.
 pub(super) fn converted(mut namespace: Namespace, mode: Mode) -> Namespace {
-    namespace.mode = mode;
-    if mode == Mode::Linearizable {
+    let old_mode = std::mem::replace(&mut namespace.mode, mode);
+    if mode == Mode::Linearizable || old_mode == Mode::Linearizable {
         namespace.availability = Availability::Cp;
         for level in [&mut namespace.w, &mut namespace.r] {
             if !level.is_majority_of(namespace.n) {
@@ -237,8 +237,8 @@ pub(super) fn changed(old: &Namespace, settings: &Settings) -> Result<Namespace,
     }
     check(&new)?;
     let overlaps = |it: &Namespace| overlaps(it.n, it.w.of(it.n), it.r.of(it.n));
-    let keeps_levels = settings.w.is_none() && settings.r.is_none();
-    if old.mode != Mode::Linearizable && keeps_levels && overlaps(old) && !overlaps(&new) {
+    let keeps_level = new.n != old.n && (settings.w.is_none() || settings.r.is_none());
+    if old.mode != Mode::Linearizable && keeps_level && overlaps(old) && !overlaps(&new) {
         return Err(Refusal::Invalid(format!(
             "cannot give `{name}` {} replicas with `--w {} --r {}`: reads could then miss acknowledged writes. Set \
              --w and --r in the same command, for example to `quorum`",

@@ -162,10 +162,10 @@ fn change_of_one_setting_weakens_no_other() {
 
     let mut schema = Schema::new(Compression::None);
     schema.set("default", &settings(r#"{"w":"2","r":"2"}"#)).unwrap();
-    for json in [r#"{"n":4}"#, r#"{"dc":{"a":3,"b":3}}"#] {
+    for json in [r#"{"n":4}"#, r#"{"n":5,"w":"2"}"#, r#"{"dc":{"a":3,"b":3}}"#] {
         assert!(schema.set("default", &settings(json)).is_err(), "{json}");
     }
-    schema.set("default", &settings(r#"{"n":5,"w":"2"}"#)).unwrap();
+    schema.set("default", &settings(r#"{"n":5,"w":"2","r":"2"}"#)).unwrap();
 
     // A linearizable namespace would ignore these.
     let mut schema = Schema::of_new_cluster(Compression::None);
@@ -173,6 +173,11 @@ fn change_of_one_setting_weakens_no_other() {
         let refusal = schema.set("default", &settings(json)).unwrap_err().to_string();
         assert!(refusal.contains("ns truncate default --mode lww"), "{refusal}");
     }
+    schema.raise(Feature::Conversions.level());
+    schema.set("default", &settings(r#"{"w":"2","r":"2"}"#)).unwrap();
+    schema.set("default", &settings(r#"{"n":5}"#)).unwrap();
+    schema.truncate_to("default", Some(Mode::Lww)).unwrap();
+    assert_eq!(schema.by_name("default").map(|it| [it.w, it.r]), Some([Level::Quorum; 2]));
 }
 
 #[test]
@@ -197,7 +202,7 @@ fn conversion_replaces_every_id_but_that_of_default() {
         let expected = r#"{"n":3,"w":"quorum","r":"all","mode":"linearizable","availability":"cp",
             "compression":"none","ttl_ms":9,"dc":{}}"#;
         assert_eq!(default.settings(), settings(expected));
-        assert!(schema.is_converted_default(default) && schema.is_dropped(NamespaceId(0)));
+        assert!(schema.is_dropped(NamespaceId(0)));
         assert_eq!(decode(&schema.encode()).unwrap(), schema);
         schema.truncate_to("default", Some(Mode::Linearizable)).unwrap();
     }

@@ -8,6 +8,7 @@ mod breakdowns;
 mod clocks;
 mod cluster;
 mod damage;
+mod deletes;
 mod drives;
 mod engine_concurrent;
 mod engine_crash;

@@ -174,6 +174,8 @@ pub(crate) const STOPPED_CLOCK_US: u64 = ANNOUNCED_NANOS / 1000;
 /// Delay before the nodes' locations are requested after one has connected, and again while the topology differs.
 pub(crate) const LOCATE_NANOS: u64 = 100_000_000;
 pub(crate) const LOCATE_AGAIN_NANOS: u64 = 500_000_000;
+/// How long a delete of all siblings waits for every replica, before it reads those that still answer.
+pub(crate) const ALL_REPLICAS_NANOS: u64 = 250_000_000;
 /// Interval of checks for nodes that are down.
 pub(crate) const ABSENCE_CHECK_NANOS: u64 = 1_000_000_000;
 

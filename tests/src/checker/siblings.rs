@@ -6,15 +6,16 @@
 //! replaced; and no read returns both.
 //!
 //! What a client had read is derived from the history alone, not from the context's bytes: the
-//! values in the reply, and those that they had replaced. A delete without a context replaces what
-//! its coordinator finds, so it explains the absence of everything begun before its reply or its deadline.
+//! values in the reply, and those that they had replaced. A delete without a context may replace everything
+//! begun before its reply or its deadline. It must replace the values that a majority of the replicas has acknowledged
+//! before it began.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Violation;
 use super::ledger::{Ledger, Write};
 use super::visibility::Visibility;
-use crate::history::{Call, Event, EventId, History, ValueId};
+use crate::history::{Call, Event, EventId, Expect, History, ValueId};
 
 /// Which writes replaced which values.
 #[derive(Debug)]
@@ -43,11 +44,12 @@ impl<'h> Replacements<'h> {
             keys.iter().flat_map(|key| ledger.of_key(*key).iter().map(|w| (*key, w))).collect();
         writes.sort_unstable_by_key(|(_, write)| write.id);
         for (key, write) in writes {
+            let mut seen = BTreeSet::new();
             if write.value.is_none() && write.after.is_none() {
                 made.blind_deletes.entry(key).or_default().push(write.id);
+                let found = ledger.of_key(key).iter().filter(|it| must_remove(history, write, it));
+                seen.extend(found.filter_map(|it| it.value));
             }
-
-            let mut seen = BTreeSet::new();
             for value in known_after(history, write.after) {
                 seen.insert(value);
                 if let Some(earlier) = by_value.get(&value) {
@@ -83,6 +85,16 @@ impl<'h> Replacements<'h> {
     pub(super) fn replaced_by(&self, write: EventId) -> impl Iterator<Item = ValueId> + '_ {
         self.seen_by.get(&write).into_iter().flatten().copied()
     }
+}
+
+/// Whether a delete without a context must find this put, whichever majority of the replicas it reads.
+fn must_remove(history: &History, delete: &Write, put: &Write) -> bool {
+    let (Some(acked), Some(returned)) = (put.acked, delete.acked) else { return false };
+    history.requests.contains_key(&delete.id)
+        && history.events[delete.id].call.expect() == Expect::Always
+        && acked <= delete.invoked
+        && put.survival.during(delete.invoked, returned).readable > history.rules.replicas / 2
+        && !put.may_have_expired(history, returned)
 }
 
 /// The values that a client knows from the reply of this event.

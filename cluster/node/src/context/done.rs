@@ -66,7 +66,7 @@ pub(crate) enum Done {
 pub(crate) enum Service {
     Scan,
     Feed,
-    OrderedDelete,
+    DeleteAll,
     Operator,
     Membership,
     Streaming,

@@ -2,7 +2,7 @@
 //!
 //! All requests of a connection for one key pass through one shard, but their coordinator changes with the speed and the
 //! disks of the replicas. The next coordinator has another clock, and may not have received the earlier write.
-//! `requests/coordinator/order.rs` gives it what it lacks.
+//! `order.rs` and `delete_all.rs` in `requests/coordinator/` give it what it lacks.
 //!
 //! Invariant: the shard's clock is not below [`EarlierWrites::last`], and a write is recorded before it is answered.
 

@@ -163,7 +163,7 @@ fn deliver<D: Disk, R: Runtime>(
     match service {
         Service::Scan => continue_page(replication, cx, clients, typed(result)),
         Service::Feed => FeedResult::finish(typed(result), cx, replication, clients),
-        Service::OrderedDelete => replication.continue_ordered_delete(cx, clients, typed(result)),
+        Service::DeleteAll => replication.continue_delete_all(cx, clients, typed(result)),
         Service::Operator => {
             CommandStep::finish(typed(result), cx, replication.commands(), clients)
         }

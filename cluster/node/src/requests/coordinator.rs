@@ -13,6 +13,7 @@
 //! neither appended here nor sent to another node.
 
 pub(super) mod current;
+mod delete_all;
 mod order;
 mod routing;
 
@@ -367,12 +368,8 @@ impl Replication {
             {
                 cx.refuse(target, Failure::new(Status::UNAVAILABLE, ISOLATED))
             }
-            Ok(plan)
-                if namespace.mode == Mode::Siblings
-                    && hops == 0
-                    && let Some(puts) = order::puts_to_cover(cx, &target, request, plan) =>
-            {
-                return self.begin_ordered_delete(cx, target, deadline, request, puts);
+            Ok(_) if delete_all::is_needed(placed) => {
+                return self.begin_delete_all(cx, target, deadline, placed);
             }
 
             // 4. Run it there, or here by consensus or by quorums.

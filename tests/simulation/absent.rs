@@ -1,10 +1,13 @@
-//! Nodes that are lost for good, in simulated clusters: the others replace them automatically, and
-//! the two sides of a partition do not remove each other.
+//! Nodes that are lost for good, in simulated clusters: the others replace them automatically, but
+//! remove no node that may have the only copy of a write.
 
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_node::metadata::member_commands::{DRAIN, Drain};
-use annulus_tests::calls::{CallMix, Target};
+use annulus_tests::calls::{CallMix, PlannedCall, Target};
 use annulus_tests::cluster::{ClusterOptions, LWW, SimCluster};
+use annulus_tests::scenarios::run_feature_seeds;
+
+use crate::regressions::{self, KEYS, check, events, put, start, write};
 
 const MS: u64 = 1_000_000;
 const SECOND: u64 = 1_000 * MS;
@@ -80,6 +83,9 @@ fn node_down_for_long_is_replaced_without_data_loss() {
 #[test]
 fn last_node_of_a_data_centre_with_replicas_is_not_removed() {
     let mut cluster = started_with(1, 5, 1);
+    // With `local`, one node would acknowledge the writes of the second data centre, and no node would be removed.
+    cluster.set_replica_counts(2, 1);
+    cluster.drive(15 * SECOND);
     cluster.quiet();
     cluster.crash(1);
     wait(&mut cluster, 90, |it| is_settled_with(it, &[0, 2, 3, 4]));
@@ -139,12 +145,90 @@ fn partitioned_sides_do_not_remove_each_other() {
         let now = cluster.now();
         cluster.network().heal(now);
         wait(&mut cluster, 90, |it| it.map().is_some_and(|map| map.is_settled()));
-        let members = cluster.member_numbers();
-        let others: Vec<u32> = (0..nodes).filter(|node| !side.contains(node)).collect();
-        assert!(others.iter().all(|node| members.contains(node)), "{members:?}");
-        // Half of the nodes are no majority. Of a smaller side one node is removed; removing the
-        // second would lose a quorum.
-        assert_eq!(members.len(), 4);
+        assert_eq!(cluster.member_numbers(), Vec::from_iter(0..nodes));
         wait(&mut cluster, 60, |it| it.differences().is_empty());
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn automatic_removal_loses_no_write() {
+    run_feature_seeds("removals");
+}
+
+/// A cluster without clients.
+fn quiet_options(nodes: u32) -> ClusterOptions {
+    let options = regressions::options(1, nodes, LWW);
+    ClusterOptions { spares: 1, shards: 2, replace_after: Some(AFTER), ..options }
+}
+
+fn cut_off(cluster: &mut SimCluster, nodes: &[u32]) {
+    let (now, count) = (cluster.now(), cluster.node_count());
+    cluster.network().heal(now);
+    cluster.network().partition(&nodes.iter().copied().collect(), count);
+}
+
+/// Puts every key through the node. Returns how many puts were acknowledged.
+fn try_puts(cluster: &mut SimCluster, node: u32, level: Level) -> usize {
+    let before = events(cluster, LWW).len();
+    cluster
+        .begin_calls(node, (0..KEYS).map(|key| PlannedCall { key, level, ..put(LWW) }).collect());
+    wait(cluster, 30, SimCluster::are_clients_idle);
+    events(cluster, LWW)[before..].iter().filter(|it| it.receipt().is_some()).count()
+}
+
+#[test]
+fn cut_off_nodes_keep_the_writes_of_their_sloppy_quorums() {
+    for level in [Level::Default, Level::ONE] {
+        let mut cluster = start(&quiet_options(5));
+        cut_off(&mut cluster, &[3, 4]);
+        cluster.drive(6 * SECOND);
+        assert!(try_puts(&mut cluster, 3, level) > 0);
+        cluster.drive(4 * AFTER);
+        check(&mut cluster, quiet_options(5));
+        assert_eq!(cluster.member_numbers().len(), 5);
+    }
+}
+
+#[test]
+fn node_that_can_be_removed_acknowledges_no_write_alone() {
+    let mut cluster = start(&quiet_options(5));
+    write(&mut cluster, 4, 0..KEYS, PlannedCall { level: Level::ONE, ..put(LWW) });
+    cut_off(&mut cluster, &[4]);
+    try_puts(&mut cluster, 4, Level::ONE);
+    cluster.crash(4);
+    cluster.start(4);
+    cluster.drive(7 * SECOND);
+    try_puts(&mut cluster, 4, Level::ONE);
+    wait(&mut cluster, 90, |it| is_settled_with(it, &[0, 1, 2, 3]));
+    check(&mut cluster, quiet_options(5));
+}
+
+/// With three replicas on three nodes, no node can be removed until another one joins.
+#[test]
+fn node_that_has_acknowledged_writes_alone_is_kept_after_a_join() {
+    let mut cluster = start(&quiet_options(3));
+    cut_off(&mut cluster, &[2]);
+    cluster.drive(6 * SECOND);
+    assert_eq!(try_puts(&mut cluster, 2, Level::ONE), KEYS as usize);
+    cluster.resume_clients();
+    cluster.join_next();
+    wait(&mut cluster, 60, |it| it.member_numbers().len() == 4);
+    cluster.drive(4 * AFTER);
+    check(&mut cluster, quiet_options(3));
+    // It has delivered those writes by now.
+    cluster.crash(2);
+    wait(&mut cluster, 90, |it| is_settled_with(it, &[0, 1, 3]));
+}
+
+#[test]
+fn restarted_planner_removes_a_node_that_died_earlier() {
+    let mut cluster = start(&quiet_options(5));
+    write(&mut cluster, 4, 0..KEYS, put(LWW));
+    cluster.crash(4);
+    cluster.drive(AFTER);
+    cluster.crash(0);
+    cluster.start(0);
+    wait(&mut cluster, 90, |it| is_settled_with(it, &[0, 1, 2, 3]));
+    check(&mut cluster, quiet_options(5));
 }

@@ -17,6 +17,7 @@ mod incident;
 mod items;
 mod locks;
 mod pipelines;
+mod removals;
 mod tables;
 
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
@@ -196,6 +197,7 @@ impl ClusterScenario {
             plan.extend(self.draw_clock_incidents(&mut rng));
             plan.extend(self.draw_changes(&mut rng));
             plan.extend(self.draw_drive_incidents(&mut rng));
+            plan.extend(self.draw_absences(&mut rng));
             plan.extend(self.draw_damage_incidents(&mut rng));
             plan.extend(self.draw_table_events(&mut rng));
             if self.keeps_all_writes {

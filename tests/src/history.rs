@@ -351,6 +351,13 @@ pub enum Mark {
         /// The time.
         at: u64,
     },
+    /// No operator has requested the [`Mark::GivenUp`] that follows, so it must not take the last copy of a write.
+    RemovedAutomatically {
+        /// The node.
+        node: u32,
+        /// The time.
+        at: u64,
+    },
     /// A node is no longer a member, and its partitions have moved.
     Left {
         /// The node.
@@ -401,6 +408,7 @@ impl Mark {
             | Mark::Rebuilt { node, at }
             | Mark::RolledBack { node, at, .. }
             | Mark::GivenUp { node, at }
+            | Mark::RemovedAutomatically { node, at }
             | Mark::Left { node, at } => (Some(node), at),
             Mark::Converged { at } | Mark::LossAccepted { at } => (None, at),
         }

@@ -60,6 +60,7 @@ pub const SCENARIOS: &[Scenario] = &[
     cluster("restores", ClusterScenario::draw_with_restores, 0..25),
     cluster("drives", ClusterScenario::draw_with_drives, 0..24),
     cluster("breakdowns", ClusterScenario::draw_with_breakdowns, 0..12),
+    cluster("removals", ClusterScenario::draw_with_removals, 0..20),
     cluster("holes", ClusterScenario::draw_with_holes, 0..24),
     cluster("copies", ClusterScenario::draw_with_copies_that_move, 0..40),
     cluster("counts", ClusterScenario::draw_with_replica_counts, 0..12),

@@ -741,6 +741,10 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             Message::Moving(shard, report) => {
                 replication.moves.take_report(cx, shard, *report);
             }
+            Message::NoSoleCopies { shard, schema_epoch } => {
+                replication.absent.sole_copies.note_searched(shard, schema_epoch);
+            }
+            Message::KeptNodes(kept) => replication.absent.note_kept(cx.now, kept),
         }
     }
 

@@ -180,6 +180,21 @@ impl Tracking {
         Some(self.peer(node, partition)?.promise)
     }
 
+    /// Whether one of the other replicas that `counts` accepts has announced the writes of `seen` up to this timestamp.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_stored_elsewhere(
+        &self,
+        partition: PartitionId,
+        seen: &SeenSet,
+        until: Timestamp,
+        counts: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let mut others = self.announced(partition).filter(|it| it.0 != self.own && counts(it.0));
+        seen.is_empty()
+            || others.any(|(_, _, theirs)| theirs.lacks(seen).is_none_or(|after| after >= until))
+    }
+
     /// The other replicas of the partition that lack writes which this node has seen.
     #[must_use]
     pub fn lagging(&self, partition: PartitionId, replica: &impl Replica) -> Vec<NodeId> {

@@ -164,9 +164,9 @@ impl Membership {
                 break;
             }
             let at = self.order[self.reports.next(others)];
-            let row = &self.rows[at];
-            if at != to && !row.is_down() {
-                gossip.reports.extend(row.report());
+            // The last report of a member that is down decides whether it may be removed.
+            if at != to {
+                gossip.reports.extend(self.rows[at].report());
             }
         }
         *room -= (gossip.reports.len() - before) * REPORT_SIZE;

@@ -11,6 +11,8 @@
 //!   decides whether to wait for the last disks that may have some data.
 //! - The cluster can do without the node ([`Refused`]).
 //!
+//! Writes that need no majority have further rules, in the node's `sole_copies.rs`.
+//!
 //! A planned stop does not count as a failure ([`PlannedStop`]), and neither does the outage of a whole data centre
 //! ([`in_silent_data_centres`]).
 //!

@@ -2,7 +2,8 @@
 //!
 //! Invariant: a fault counts against a write only if it struck a shard that can have held the write, and only until that
 //! shard was rebuilt. A node that leaves cleanly costs nothing. Damage counts only if it destroyed the node's copy of the
-//! write, and never while the survey after it shows an intact copy on another member.
+//! write, and never while the survey after it shows an intact copy on another member. An automatic removal never
+//! excuses the loss of the last copy, unless a fault that no node can notice has taken another one.
 
 use std::ops::RangeInclusive;
 
@@ -86,8 +87,14 @@ impl<'h> KeyFaults<'h> {
             match mark {
                 // The node acknowledges writes until it learns of its removal. Once it has left, no other node sends it any.
                 Mark::GivenUp { node: removed, .. } => {
-                    if is_origin || !self.has_left(removed, invoked) {
-                        losses.empty(node);
+                    let mut without = losses;
+                    without.empty(node);
+                    let automatic = Mark::RemovedAutomatically { node: removed, at };
+                    let is_forbidden = self.history.marks.contains(&automatic)
+                        && without.copies(receipt).total == 0
+                        && !losses.may_be_unnoticed(receipt);
+                    if !is_forbidden && (is_origin || !self.has_left(removed, invoked)) {
+                        losses = without;
                     }
                 }
                 _ if at < invoked => continue,
@@ -238,7 +245,7 @@ impl<'h> KeyFaults<'h> {
 }
 
 /// Sets of nodes that may have lost a write.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 struct Losses {
     /// Ended before the write had to be on their disks.
     crashed: u64,
@@ -259,7 +266,7 @@ struct Losses {
 }
 
 /// Sets of nodes that a survey has shown to have a write.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 struct Holders {
     replicas: u64,
     others: u64,
@@ -268,6 +275,12 @@ struct Holders {
 impl Losses {
     fn is_holder(&self, node: u64) -> bool {
         (self.holders.replicas | self.holders.others) & node != 0
+    }
+
+    /// Whether a node may have lost its copy without knowing that.
+    fn may_be_unnoticed(&self, receipt: Receipt) -> bool {
+        self.destroyed | self.rolled_back != 0
+            || (self.crashed != 0 && receipt.durable < receipt.acks)
     }
 
     fn empty(&mut self, node: u64) {

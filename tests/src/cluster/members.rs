@@ -97,6 +97,7 @@ impl SimCluster {
 
     /// Force-removes a node: data that it alone has is lost.
     pub fn replace(&mut self, node: u32) {
+        self.observer.replaced.insert(node);
         self.change_members(member_commands::REPLACE, which(node));
     }
 

@@ -28,6 +28,8 @@ pub(super) struct Observer {
     schema_count: usize,
     topology: Option<Arc<Topology>>,
     pub(super) given_up: BTreeSet<u32>,
+    /// The nodes whose forced removal an operator has requested.
+    pub(super) replaced: BTreeSet<u32>,
     left: BTreeSet<u32>,
     /// By node, in microseconds.
     clock_offsets: BTreeMap<u32, i64>,
@@ -81,6 +83,12 @@ impl SimCluster {
         for node in (0..).take(self.nodes.len()) {
             let is_dead = map.member(node_id(node)).is_some_and(|it| it.state == MemberState::Dead);
             if is_dead && observer.given_up.insert(node) {
+                if self.common.replace_after.is_some()
+                    && !observer.replaced.contains(&node)
+                    && self.recovery.operator.is_none()
+                {
+                    self.history_log.mark(Mark::RemovedAutomatically { node, at });
+                }
                 self.history_log.mark(Mark::GivenUp { node, at });
             }
             if map.is_removed(node_id(node)) && observer.left.insert(node) {

@@ -21,7 +21,7 @@ const PAUSE_NANOS: u64 = 5_000_000_000;
 #[derive(Default)]
 pub(super) struct Recovery {
     /// The index of the operator, once it has sent a command.
-    operator: Option<usize>,
+    pub(super) operator: Option<usize>,
     /// When the operator looks at the nodes again.
     next_look: Instant,
     /// The nodes with injected faults that no mark shows: failed reads, and replaced drives that may still return.

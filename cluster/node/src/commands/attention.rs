@@ -140,6 +140,12 @@ fn of_node(
             "find the application that leaks connections, set `idle-timeout`, or raise `connections-max`",
         ));
     }
+    let blocker = details.and_then(|it| it.removal_blocker.as_ref());
+    let kept = blocker.map(|why| format!("is not removed automatically: {why}"));
+    if let Some(kept) = kept.as_ref().filter(|_| node.state() != NodeState::Down) {
+        let remedy = format!("repair it; if its data is lost: annulus replace {id}");
+        found.push(Attention::new(format!("node {id} {kept}"), remedy));
+    }
     match node.state() {
         NodeState::Up if is_drained => found.push(Attention::new(
             format!("node {id} is drained, but still running"),
@@ -154,7 +160,10 @@ fn of_node(
             "check its load and its log",
         )),
         NodeState::Down => found.push(Attention::new(
-            format!("node {id} is down"),
+            format!(
+                "node {id} is down{}",
+                kept.map(|it| format!(", and {it}")).unwrap_or_default()
+            ),
             remedy_for_down(node).unwrap_or_else(|| earlier_remedy(node)),
         )),
         NodeState::Unreachable => found.push(Attention::new(
@@ -437,6 +446,11 @@ mod tests {
             (json!({ "faults": ["disk_failed", "damaged"] }), "a failed disk", "dmesg"),
             (json!({ "state": "down", "drained": true }), "node 2 is drained", "start it"),
             (json!({ "state": "down" }), "node 2 is down", "annulus replace 2"),
+            (
+                json!({ "state": "down", "removal_blocker": "a reason" }),
+                "is not removed automatically: a reason",
+                "annulus replace 2",
+            ),
             (json!({ "membership": { "has_conflict": true } }), "cluster conflict", "`join`"),
             (json!({ "membership": { "settings": { "moves_paused": true } } }), "paused", "resume"),
             (json!({ "level": 4 }), "newer formats", "annulus finalize"),

@@ -79,6 +79,9 @@ pub struct NodeDetails {
     /// The quorum that stopping it would break; absent if it can be stopped safely.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_blocker: Option<String>,
+    /// Why it is not removed automatically, although it has been down or broken for `replace-after`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub removal_blocker: Option<String>,
     /// Some partitions cannot move until it works again or is removed; absent otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blocks_moves: bool,
@@ -149,6 +152,9 @@ pub(crate) struct MemberReport {
     /// It is new, and waits for the change that completes the bootstrap. Earlier releases do not report it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) may_be_new: bool,
+    /// If it is the planner: why it does not remove nodes, by node ID.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) kept: BTreeMap<u32, String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -227,7 +233,13 @@ impl ClusterStatus {
         may_be_new: bool,
     ) -> Option<MemberReport> {
         let row = Document::from(self).nodes.into_iter().next()?;
-        Some(MemberReport { row, reaches, generation: Some(generation), may_be_new })
+        Some(MemberReport {
+            row,
+            reaches,
+            generation: Some(generation),
+            may_be_new,
+            kept: BTreeMap::new(),
+        })
     }
 
     /// The status of the whole cluster, from a node's own status and the reports of the others.
@@ -271,6 +283,17 @@ impl ClusterStatus {
         let lacks_quorum = self.health.as_ref().is_some_and(|it| !it.metadata_quorum);
         if !nodes.is_empty() || lacks_quorum || self.are_moves_paused() {
             self.reply.moves.seconds_left = None;
+        }
+    }
+
+    /// Records why the planner keeps nodes, unless they have returned without a breakdown since.
+    pub(crate) fn set_removal_blockers(&mut self, kept: BTreeMap<u32, String>) {
+        for (node, why) in kept {
+            let is_down = self.is_down(node);
+            let details = self.details.get_mut(&node);
+            if let Some(details) = details.filter(|it| is_down || it.faults.breakdown().is_some()) {
+                details.removal_blocker = Some(why);
+            }
         }
     }
 

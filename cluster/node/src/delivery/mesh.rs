@@ -3,7 +3,7 @@
 //! Invariant: a request is forwarded between shards at most once; it is answered by the other shard, or by
 //! its deadline.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use annulus_cluster::Partitioning;
@@ -274,6 +274,17 @@ pub enum Message {
     Members(Arc<[MemberView]>),
     /// The progress of a shard of this node with moving partitions.
     Moving(u32, Box<MovesReport>),
+    /// Other nodes have all writes of a shard of this node.
+    #[doc(hidden)]
+    NoSoleCopies {
+        /// The shard.
+        shard: u32,
+        /// The epoch of its schema.
+        schema_epoch: u64,
+    },
+    /// Why the planner does not remove nodes that have been down for too long, by node ID.
+    #[doc(hidden)]
+    KeptNodes(Arc<BTreeMap<u32, String>>),
 }
 
 /// Decodes an operation whose body was kept. The value of a put stays in its pieces.

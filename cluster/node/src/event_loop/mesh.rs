@@ -46,7 +46,7 @@ fn drain_outbox<D: Disk, R: Runtime>(
             answer @ Message::Answer { .. } => cx.mesh.outbox.push((shard, answer)),
             Message::Members(_) => gossip.views_refused(cx),
             // It is sent again soon.
-            Message::Moving(..) => {}
+            Message::Moving(..) | Message::NoSoleCopies { .. } | Message::KeptNodes(_) => {}
         }
     }
     all

@@ -437,6 +437,7 @@ impl Replication {
         }
         self.moves.turn(cx, &self.gossip, &self.replica, &mut self.registers);
         self.moves.places_turn(cx, &self.gossip, &mut self.forwards);
+        self.absent.pledge(cx, &self.replica.tracking, &mut self.gossip);
         self.absent.turn(cx, &self.gossip, &mut self.registers, &mut self.forwards);
         self.repair.turn(cx);
         if let Some(views) = self.gossip.turn(cx) {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::metrics::DiskLevel;
 
-/// One fault. The number is its bit in gossip.
+/// One fault. The number is its bit in gossip, where the bits from 38 on have other uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Fault {

@@ -22,6 +22,7 @@ use crate::delivery::mesh::Message;
 use crate::forward::Forwards;
 use crate::health::{Fault, Faults, Traffic};
 use crate::membership::clock::Clock;
+use crate::membership::rebalance::sole_copies::Pledge;
 use crate::metrics::{DiskLevel, ShardSnapshot};
 use crate::peers::links::Lane;
 use crate::timeouts::{MEMBERS_NANOS, MEMBERS_RETRY_NANOS};
@@ -45,6 +46,7 @@ pub(crate) struct Gossip {
     /// Faults and traffic of the whole node, as the server last reported them.
     faults: Faults,
     traffic: Option<Traffic>,
+    pledge: Pledge,
     pub(crate) clock: Clock,
 }
 
@@ -66,7 +68,17 @@ impl Gossip {
         });
         let (views, faults, traffic) = (Arc::from([]), Faults::default(), None);
         let boot_epochs = BTreeMap::from([(own, boot_epoch)]);
-        Gossip { machine, views, boot_epochs, next_broadcast: now, load: 0, faults, traffic, clock }
+        Gossip {
+            machine,
+            views,
+            boot_epochs,
+            next_broadcast: now,
+            load: 0,
+            faults,
+            traffic,
+            pledge: Pledge::None,
+            clock,
+        }
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
@@ -169,6 +181,13 @@ impl Gossip {
         self.traffic = traffic;
     }
 
+    /// Records the node's pledge. A change is gossiped at once.
+    pub(super) fn note_pledge(&mut self, now: Instant, pledge: Pledge) {
+        if std::mem::replace(&mut self.pledge, pledge) != pledge {
+            self.next_broadcast = now;
+        }
+    }
+
     pub(super) fn own_faults(&self) -> Faults {
         self.faults
     }
@@ -197,7 +216,8 @@ impl Gossip {
             machine.set_health(NodeHealth {
                 load: self.load,
                 heat: self.traffic.map_or(0, Traffic::encode),
-                oldest_hint: faults.with(Fault::ClockWrong, is_clock_wrong).bits(),
+                oldest_hint: faults.with(Fault::ClockWrong, is_clock_wrong).bits()
+                    | self.pledge as u64,
                 disk_level: disk_level(stats.space_level) as u64,
                 // Each shard has as many partitions as this one.
                 data_bytes: data_bytes * u64::from(cx.map.count()),
@@ -346,7 +366,7 @@ fn peer_status_of(status: Status) -> PeerStatus {
 /// Earlier releases report only their disk level.
 pub(super) fn faults_in(view: &MemberView) -> Faults {
     let level = DiskLevel::of(u8::try_from(view.health.disk_level).unwrap_or(u8::MAX));
-    Faults::from_bits(view.health.oldest_hint) | Faults::of_disk_level(level)
+    Faults::from_bits(view.health.oldest_hint & !Pledge::BITS) | Faults::of_disk_level(level)
 }
 
 #[cfg(test)]

@@ -6,5 +6,6 @@ pub(crate) mod grace;
 pub(crate) mod moves;
 pub(crate) mod places;
 mod reports;
+pub(crate) mod sole_copies;
 pub(crate) mod space;
 pub(crate) mod split;

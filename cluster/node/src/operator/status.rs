@@ -53,6 +53,7 @@ impl Commands<'_> {
         let (cluster, is_new) = (cx.server_info.welcome.cluster, may_be_new(cx));
         let replies = self.request_from_peers::<MemberReport, D, R>(cx, &Command::Status);
         let own = cx.services.execute(Command::Status.into());
+        let mut kept = self.absent.kept(cx.now);
         let status = async move {
             let (own, replies) = futures_util::future::join(parsed(own), replies).await;
             let (own, mut reports): (ClusterStatus, _) = (own?, Vec::new());
@@ -60,7 +61,8 @@ impl Commands<'_> {
                 let at = nodes.binary_search_by_key(&node, |it| it.node);
                 let Ok(condition) = at.map(|at| &mut nodes[at]) else { continue };
                 condition.reach = match reply {
-                    PeerReply::Received(report) if report.node() == node.0 => {
+                    PeerReply::Received(mut report) if report.node() == node.0 => {
+                        kept.append(&mut report.kept);
                         reports.push(report);
                         Reach::Reachable
                     }
@@ -82,6 +84,7 @@ impl Commands<'_> {
             status.exchange_conditions(&mut nodes);
             status.set_assessment(assess(&topology, &schema, &nodes));
             status.set_move_blockers(&blockers(&topology, &schema, &nodes));
+            status.set_removal_blockers(kept);
             to_json(&status)
         };
         cx.spawn(async move { Done::Admin { origin, reply: status.await } });
@@ -94,14 +97,13 @@ impl Commands<'_> {
         let others = nodes.filter(|it| it.node != cx.network.topology.own());
         let reaches: BTreeSet<u32> =
             others.filter(|it| it.reach == Reach::Reachable).map(|it| it.node.0).collect();
-        let own = cx.services.execute(Command::Status.into());
+        let (own, kept) = (cx.services.execute(Command::Status.into()), self.absent.kept(cx.now));
         cx.spawn(async move {
             let reply = parsed(own).await.and_then(|status: ClusterStatus| {
-                to_json(
-                    &status
-                        .into_report(reaches, generation, is_new)
-                        .ok_or(AdminError::EmptyStatus)?,
-                )
+                let report = status.into_report(reaches, generation, is_new);
+                let mut report = report.ok_or(AdminError::EmptyStatus)?;
+                report.kept = kept;
+                to_json(&report)
             });
             Done::Admin { origin, reply }
         });

@@ -40,7 +40,7 @@ use crate::delivery::answer::{Answer, Origin};
 use crate::delivery::mesh::EXTENSION_WRITE;
 use crate::delivery::reply::Target;
 use crate::forward::{ForwardRequest, Route};
-use crate::health::abilities::{ANSWERS, STAMPS, TAKES_FORWARDS, TRUSTED};
+use crate::health::abilities::{ANSWERS, PRESENT, STAMPS, TAKES_FORWARDS, TRUSTED};
 use crate::membership::rebalance::split::is_any_splitting;
 use crate::metadata::namespaces::{Mode, Namespace};
 use crate::metrics::Stage;
@@ -60,7 +60,7 @@ pub(crate) struct QuorumPlan<'a> {
     /// Replica sets with requirements of their own: first the other data centres, then the replicas that the
     /// partition moves to or from.
     pub(super) others: &'a [OtherReplicas<'a>],
-    /// How many of `others` are data centres.
+    /// How many of `others` consist of present replicas, and not of those of a move.
     pub(super) data_centres: usize,
     pub(super) fallbacks: &'a [NodeId],
 }
@@ -136,6 +136,8 @@ fn turn_away<D: Disk, R: Runtime>(
 const DAMAGED: &str = "the key lies in damaged data, and no other node has a copy; restore a backup, or accept the \
     loss with `annulus recover --force`";
 const ISOLATED: &str = "this node receives nothing from the other nodes; use another node";
+const NO_SECOND_NODE: &str = "cannot write: no second node is reachable, and the cluster may remove this one \
+    automatically; use another node, or give the namespace itself the level `--w one`";
 
 /// Whether the reply of one replica is too little for a request.
 #[cold]
@@ -440,10 +442,17 @@ impl Replication {
             requirement_in(scope, &defaults(cx, namespace, copies), request)
         };
         let sets = ReplicaSets::new(topology, replicas, scope, entry);
-        let requirement = match needed(sets.first()) {
+        let mut requirement = match needed(sets.first()) {
             Ok(requirement) => requirement,
             Err(refusal) => return refuse(cx, target, refusal.into()),
         };
+        let needs_second_node = requirement.needed() < 2
+            && !matches!(request, Request::Get(_))
+            && self.absent.sole_copies.needs_second_node();
+        if needs_second_node {
+            // Any node may have the second copy. The first still needs a replica.
+            requirement = Requirement { n: requirement.n.max(2), sloppy: true, ..requirement };
+        }
         let moving = topology.other_replicas(partition).filter(|_| self.moves.rules.writes_to_both);
         let uses_fallbacks = requirement.sloppy
             && topology.nodes().len() > replicas.len()
@@ -465,7 +474,16 @@ impl Replication {
                 Err(refusal) => return refuse(cx, target, refusal.into()),
             }
         }
-        let (own, data_centres) = (topology.own(), sets.others().len());
+        let (own, mut data_centres) = (topology.own(), sets.others().len());
+        if needs_second_node {
+            let is_present = |node: &NodeId| *node != own && cx.can(*node, PRESENT, None);
+            if cx.network.peers.is_isolated() || !replicas.iter().chain(fallbacks).any(is_present) {
+                return refuse(cx, target, Failure::new(Status::UNAVAILABLE, NO_SECOND_NODE));
+            }
+            let requirement = Requirement { total: 2, ..requirement };
+            others.insert(0, OtherReplicas { replicas, requirement });
+            data_centres += 1;
+        }
         let plan = QuorumPlan {
             requirement,
             replicas: sets.first(),

@@ -1,5 +1,6 @@
 //! Removes nodes that are down for good, on the planner. [`annulus_cluster::rebalance::absent`] decides which
-//! nodes, and explains why that is safe. A node with a broken disk can count as down (`lifecycle/breakdown.rs`).
+//! nodes, and `sole_copies.rs` keeps those that may have the only copy of a write. A node with a broken disk can count
+//! as down (`lifecycle/breakdown.rs`).
 //!
 //! All nodes keep planned stops (`annulus drain`) in memory. Each node sends them to one other every second,
 //! which may have started since, so only a restart of the whole cluster loses one. The node at which an operator
@@ -9,9 +10,11 @@
 //! Invariant: every node records which nodes are down, so that a new planner knows since when; only the
 //! planner acts.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::Tracking;
 use annulus_cluster::membership::Status as Belief;
 use annulus_cluster::rebalance::MemberState;
 use annulus_cluster::rebalance::absent::{
@@ -31,6 +34,7 @@ use crate::commands::loss::check_removal;
 use crate::context::Context;
 use crate::context::done::Done;
 use crate::delivery::answer::Origin;
+use crate::delivery::mesh::Message;
 use crate::forward::Forwards;
 use crate::health::Fault;
 use crate::lifecycle::breakdown::{counts_as_down, loses_majority};
@@ -38,6 +42,7 @@ use crate::membership::conditions;
 use crate::membership::consensus::Registers;
 use crate::membership::gossip::{Gossip, faults_in};
 use crate::membership::rebalance::moves::PLANNER_SHARD;
+use crate::membership::rebalance::sole_copies::SoleCopies;
 use crate::metadata::member_commands::{DRAIN, Drain, PLANNED, Planned, WITHDRAWN};
 use crate::metadata::namespaces::Schema;
 use crate::peers::PeerTable;
@@ -54,8 +59,9 @@ pub(crate) struct Absent {
     /// The stops that an operator has withdrawn at this node, until they would have ended.
     withdrawals: Vec<Planned>,
     next_look: Instant,
-    /// Nodes for which the reason to keep them was logged.
-    logged: BTreeSet<NodeId>,
+    pub(crate) sole_copies: SoleCopies,
+    /// Why this node, as the planner, keeps nodes that have been down for too long, and when it last decided that.
+    kept: (Instant, Arc<BTreeMap<u32, String>>),
     /// The node to which planned stops were sent last.
     last_recipient: NodeId,
 }
@@ -67,7 +73,8 @@ impl Absent {
             absences: Absences::default(),
             withdrawals: Vec::new(),
             next_look: now,
-            logged: BTreeSet::new(),
+            sole_copies: SoleCopies::new(now),
+            kept: (now, Arc::default()),
             last_recipient: NodeId(0),
         }
     }
@@ -88,6 +95,27 @@ impl Absent {
     /// Changes after how many nanoseconds a node that is down is removed.
     pub(crate) fn replace_after(&mut self, after: Option<u64>) {
         self.after = after;
+    }
+
+    /// Why this node, as the planner, does not remove nodes that have been down for too long, by node ID.
+    pub(crate) fn kept(&self, now: Instant) -> BTreeMap<u32, String> {
+        let (at, kept) = &self.kept;
+        let is_current = now.nanos_since(*at) < 3 * ABSENCE_CHECK_NANOS;
+        if is_current { BTreeMap::clone(kept) } else { BTreeMap::new() }
+    }
+
+    pub(crate) fn note_kept(&mut self, now: Instant, kept: Arc<BTreeMap<u32, String>>) {
+        self.kept = (now, kept);
+    }
+
+    /// Lets the other nodes know whether they may remove this one.
+    pub(crate) fn pledge<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        tracking: &Tracking,
+        gossip: &mut Gossip,
+    ) {
+        self.sole_copies.turn(cx, tracking, gossip, self.after.is_some());
     }
 
     /// The node after the last one that planned stops were sent to, if there are any.
@@ -267,6 +295,7 @@ impl Absent {
         if let Some(node) = self.next_recipient(&cx.network.peers) {
             self.send_planned_stops(cx, forwards, node);
         }
+        self.sole_copies.note_pledges(gossip.views());
         // Nodes are never replaced.
         let Some(after) = self.after else { return };
         let is_alive = |node| status_of(gossip, &cx.schema, node) == Some(Belief::Alive);
@@ -281,7 +310,6 @@ impl Absent {
             counted.filter_map(|view| Some((view.node, status_of(gossip, &cx.schema, view.node)?))),
         );
         let gone: Vec<NodeId> = self.absences.for_nanos(after).collect();
-        self.logged.retain(|node| gone.contains(node));
         let is_planner = gossip.planner(&cx.network) == Some(cx.network.topology.own());
         if !gone.is_empty() && is_planner {
             self.give_up_one(cx, gossip, registers, &gone);
@@ -311,7 +339,7 @@ impl Absent {
         let is_member = |node: &&NodeId| {
             map.member(**node).is_some_and(|member| member.state != MemberState::Dead)
         };
-        let mut kept = Vec::new();
+        let mut kept = BTreeMap::new();
         let mut step = None;
         for node in gone.iter().filter(is_member).copied() {
             let given_up = give_up(node, map, topology, is_alive)
@@ -331,6 +359,9 @@ impl Absent {
                     let incomplete = conditions::incomplete_members(cx, gossip);
                     check_removal(&cx.schema, topology, &[node.0], &incomplete)
                         .map_err(|why| why.to_string())?;
+                    self.sole_copies
+                        .check(&cx.schema, gossip, node)
+                        .map_err(|why| why.to_string())?;
                     let copies = topology.placement_groups().clone();
                     gossip.no_room_for(cx, &next, copies, 0).map_or(Ok(next), Err)
                 });
@@ -339,7 +370,7 @@ impl Absent {
                     step = Some((node, next));
                     break;
                 }
-                Err(why) => kept.push((node, why)),
+                Err(why) => _ = kept.insert(node.0, why),
             }
         }
         if let Some((node, step)) = step {
@@ -352,14 +383,15 @@ impl Absent {
             );
             registers.submit(cx, SchemaChange::Step(Box::new(step)));
         }
-        for (node, why) in kept {
-            if self.logged.insert(node) {
-                tracing::warn!(
-                    node = node.0,
-                    why,
-                    "cannot replace a node that has been down for too long"
-                );
-            }
+        let logged = self.kept(cx.now);
+        for (node, why) in kept.iter().filter(|(node, _)| !logged.contains_key(node)) {
+            tracing::warn!(node, why, "cannot replace a node that has been down for too long");
         }
+        // Any shard may be asked for the status.
+        let kept = Arc::new(kept);
+        for shard in (0..cx.map.count()).filter(|shard| *shard != PLANNER_SHARD) {
+            cx.mesh.outbox.push((shard, Message::KeptNodes(Arc::clone(&kept))));
+        }
+        self.note_kept(cx.now, kept);
     }
 }

@@ -175,6 +175,11 @@ impl LockstepCluster {
         sets
     }
 
+    /// Lets another client process send the next requests, over the same connections.
+    pub(crate) fn use_client(&mut self, process: u32) {
+        self.clients.process = process;
+    }
+
     /// Queues a request, which the next step sends.
     pub(crate) fn submit(
         &mut self,
@@ -184,7 +189,7 @@ impl LockstepCluster {
         key: KeyId,
     ) {
         match protocol {
-            Protocol::Native => self.clients.submit(connection, access, key),
+            Protocol::Native => self.clients.submit(&self.nodes, connection, access, key),
             Protocol::Redis => {
                 self.redis.submit(&mut self.nodes, connection, access, self.clients.key(key));
             }

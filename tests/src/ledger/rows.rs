@@ -4,12 +4,15 @@
 //! written before, and rounds that are not counted have just grown the buffers and written to every partition. No row
 //! uses a key that an earlier row has written.
 
+use std::collections::BTreeMap;
+
+use annulus_engine::sim::Rng;
 use annulus_net::wire::scan::SINGLE_REPLICA;
 use annulus_node::metadata::namespaces::Mode;
 
 use crate::cluster::lockstep::{
-    Access, CONNECTIONS, KEY_SIZE, KeySet, LockstepCluster, LockstepOptions, Protocol, SET_KEYS,
-    VALUE_SIZE,
+    Access, CONNECTIONS, KEY_SIZE, KeyId, KeySet, LockstepCluster, LockstepOptions, Protocol,
+    SET_KEYS, VALUE_SIZE,
 };
 
 /// Time for the replicas to exchange what they have seen, and for the reservations of linearizable keys to expire.
@@ -29,8 +32,14 @@ const STORAGE_PARTITION_BITS: u32 = 8;
 const TABLE_SETS: usize = 6;
 
 /// Uses a whole key set.
-const DEPTH_16: Shape =
-    Shape { protocol: Protocol::Native, connections: CONNECTIONS, depth: 16, rounds: 1 };
+const DEPTH_16: Shape = Shape {
+    protocol: Protocol::Native,
+    connections: CONNECTIONS,
+    depth: 16,
+    rounds: 1,
+    popularity: Popularity::Distinct,
+};
+const ZIPFIAN_DEPTH_16: Shape = Shape { popularity: Popularity::Zipfian, ..DEPTH_16 };
 /// A read from disk takes so many instructions that more connections would take too long.
 const FEW_DEPTH_16: Shape = Shape { connections: 12, ..DEPTH_16 };
 const DEPTH_1: Shape = Shape { depth: 1, rounds: 8, ..DEPTH_16 };
@@ -39,14 +48,23 @@ const REDIS_DEPTH_16: Shape = Shape { protocol: Protocol::Redis, ..DEPTH_16 };
 const REDIS_FEW_DEPTH_16: Shape = Shape { protocol: Protocol::Redis, ..FEW_DEPTH_16 };
 
 /// Key sets, by position. The first two are flushed, and the others stay in the memtable.
-const SETS: usize = 6;
+const SETS: usize = 8;
 const FLUSHED_SETS: usize = 2;
+/// The set whose keys [`CLIENTS`] client processes have written, in linearizable namespaces.
+const SHARED_SET: usize = 7;
+const CLIENTS: u32 = 8;
+
+/// The number of keys from which Zipfian requests choose, and YCSB's exponent. The first key gets 8% of the requests.
+const ZIPFIAN_KEYS: u32 = 50_000;
+const ZIPFIAN_EXPONENT: f64 = 0.99;
+
+/// A row of requests: its name after that of its group, what it sends, and from which key set.
+type Row = (&'static str, Access, usize, Shape);
 
 /// What is sent before the rows, and from which key set.
 const WARM_UP: [(Access, usize, Shape); 3] =
     [(Access::Get, 0, FEW_DEPTH_16), (Access::Get, 2, DEPTH_16), (Access::Put, 2, DEPTH_16)];
-/// Each row of requests: its name after that of its group, what it sends, and from which key set.
-const REQUEST_ROWS: [(&str, Access, usize, Shape); 6] = [
+const REQUEST_ROWS: [Row; 6] = [
     ("get-disk-d16", Access::Get, 1, FEW_DEPTH_16),
     ("get-memory-d16", Access::Get, 3, DEPTH_16),
     ("get-memory-lone", Access::Get, 4, LONE),
@@ -54,13 +72,20 @@ const REQUEST_ROWS: [(&str, Access, usize, Shape); 6] = [
     ("put-d1", Access::Put, 4, DEPTH_1),
     ("put-lone", Access::Put, 4, LONE),
 ];
-/// The same for the rows that follow on a linearizable cluster, as Redis databases are. They have names of their own.
-const REDIS_ROWS: [(&str, Access, usize, Shape); 2] = [
+/// Not for siblings, whose concurrent PUTs would not replace each other.
+const ZIPFIAN_ROWS: [Row; 2] = [
+    ("get-zipfian-d16", Access::Get, 6, ZIPFIAN_DEPTH_16),
+    ("put-zipfian-d16", Access::Put, 6, ZIPFIAN_DEPTH_16),
+];
+/// Only for linearizable keys.
+const CLIENTS_ROW: Row = ("put-8-clients-d16", Access::Put, SHARED_SET, DEPTH_16);
+/// The rows that follow on a linearizable cluster, as Redis databases are. They have names of their own.
+const REDIS_ROWS: [Row; 2] = [
     ("3n-redis-get-memory-d16", Access::Get, 3, REDIS_DEPTH_16),
     ("3n-redis-set-d16", Access::Put, 3, REDIS_DEPTH_16),
 ];
 /// The last rows of that cluster. They use the flushed keys that no row has read.
-const DISK_ROWS: [(&str, Access, usize, Shape); 3] = [
+const DISK_ROWS: [Row; 3] = [
     ("3n-linearizable-put-disk-d16", Access::Put, 1, FEW_DEPTH_16),
     ("3n-redis-get-disk-d16", Access::Get, 1, REDIS_FEW_DEPTH_16),
     ("3n-redis-set-disk-d16", Access::Put, 1, REDIS_FEW_DEPTH_16),
@@ -139,6 +164,14 @@ struct Shape {
     depth: usize,
     /// Rounds that are counted.
     rounds: usize,
+    popularity: Popularity,
+}
+
+/// How the requests of a round choose their keys.
+#[derive(Clone, Copy, Debug)]
+enum Popularity {
+    Distinct,
+    Zipfian,
 }
 
 impl Group {
@@ -146,7 +179,9 @@ impl Group {
     #[must_use]
     pub fn rows(&self) -> Vec<String> {
         let rows = match self.work {
-            Work::Requests(..) => &REQUEST_ROWS.map(|(name, ..)| name)[..],
+            Work::Requests(_, mode) => {
+                &request_rows(mode).map(|(name, ..)| name).collect::<Vec<_>>()[..]
+            }
             Work::LargeCluster(_) => &LARGE_ROWS.map(|(name, _)| name),
             Work::EqualKeys => &["get-disk-d16"],
             Work::Scans(_) => &SCAN_ROWS.map(|(name, _)| name),
@@ -174,6 +209,12 @@ impl Group {
     }
 }
 
+fn request_rows(mode: Mode) -> impl Iterator<Item = Row> {
+    let clients = (mode == Mode::Linearizable).then_some(CLIENTS_ROW);
+    let zipfian = ZIPFIAN_ROWS.into_iter().filter(move |_| mode != Mode::Siblings);
+    REQUEST_ROWS.into_iter().chain(clients).chain(zipfian)
+}
+
 fn has_redis_rows(nodes: u8, mode: Mode) -> bool {
     (nodes, mode) == (3, Mode::Linearizable)
 }
@@ -181,17 +222,50 @@ fn has_redis_rows(nodes: u8, mode: Mode) -> bool {
 /// Sends the rounds of a shape, with the last keys of the set, and removes those keys.
 fn send(cluster: &mut LockstepCluster, access: Access, keys: &mut KeySet, shape: Shape) {
     for _ in 0..shape.rounds {
-        for connection in 0..shape.connections {
-            for position in 0..shape.depth {
-                // A Redis client does not know the first replica of a key.
-                let offset = if shape.protocol == Protocol::Redis { position } else { 0 };
-                let node = (connection + offset) % keys.len();
-                let key = keys[node].pop().expect("an unused key");
-                cluster.submit(shape.protocol, connection, access, key);
-            }
+        let requests = match shape.popularity {
+            Popularity::Distinct => distinct_requests(keys, shape),
+            Popularity::Zipfian => zipfian_requests(keys, shape),
+        };
+        for (connection, key) in requests {
+            cluster.submit(shape.protocol, connection, access, key);
         }
         cluster.finish_requests();
     }
+}
+
+/// The connection and the key of each request of a round.
+fn distinct_requests(keys: &mut KeySet, shape: Shape) -> Vec<(usize, KeyId)> {
+    let request = |index: usize| {
+        let (connection, position) = (index / shape.depth, index % shape.depth);
+        // A Redis client does not know the first replica of a key.
+        let offset = if shape.protocol == Protocol::Redis { position } else { 0 };
+        let node = (connection + offset) % keys.len();
+        (connection, keys[node].pop().expect("an unused key"))
+    };
+    (0..shape.connections * shape.depth).map(request).collect()
+}
+
+/// The same if keys are drawn by rank. A rank gets a key of the set when it is first drawn. Each node's requests fill its
+/// connections one after the other.
+fn zipfian_requests(keys: &mut KeySet, shape: Shape) -> Vec<(usize, KeyId)> {
+    let add_weight = |sum: &mut f64, rank: u32| {
+        *sum += f64::from(rank).powf(-ZIPFIAN_EXPONENT);
+        Some(*sum)
+    };
+    let sums: Vec<f64> = (1..=ZIPFIAN_KEYS).scan(0.0, add_weight).collect();
+    let (mut rng, nodes) = (Rng::new(1), keys.len());
+    let (mut by_rank, mut sent) = (BTreeMap::new(), vec![0; nodes]);
+    let request = |_| {
+        let random = u32::try_from(rng.below(u32::MAX.into())).expect("below the bound");
+        let drawn = f64::from(random) / f64::from(u32::MAX) * sums[sums.len() - 1];
+        let rank = sums.partition_point(|sum| *sum < drawn);
+        let node = rank % nodes;
+        let key = *by_rank.entry(rank).or_insert_with(|| keys[node].pop().expect("an unused key"));
+        let connection = (node + sent[node] / shape.depth * nodes) % shape.connections;
+        sent[node] += 1;
+        (connection, key)
+    };
+    (0..shape.connections * shape.depth).map(request).collect()
 }
 
 fn write_all(cluster: &mut LockstepCluster, sets: &[KeySet]) {
@@ -205,6 +279,12 @@ fn run_requests(nodes: u8, mode: Mode, meter: &Meter) {
     write_all(cluster, &sets[..FLUSHED_SETS]);
     cluster.flush();
     write_all(cluster, &sets[FLUSHED_SETS..]);
+    if mode == Mode::Linearizable {
+        for process in (0..CLIENTS).rev() {
+            cluster.use_client(process);
+            write_all(cluster, &sets[SHARED_SET..=SHARED_SET]);
+        }
+    }
     let has_redis = has_redis_rows(nodes, mode);
     cluster.idle(match nodes {
         1 => SETTLE_NANOS,
@@ -226,8 +306,11 @@ fn run_requests(nodes: u8, mode: Mode, meter: &Meter) {
         let requests = shape.rounds * shape.connections * shape.depth;
         count_row(cluster, meter, requests, |cluster| send(cluster, access, keys, shape));
     };
-    for (_, access, set, shape) in REQUEST_ROWS {
-        run_row(cluster, access, &mut sets[set], shape);
+    for (_, access, set, shape) in request_rows(mode) {
+        match shape.popularity {
+            Popularity::Distinct => run_row(cluster, access, &mut sets[set], shape),
+            Popularity::Zipfian => run_row(cluster, access, &mut sets[set].clone(), shape),
+        }
     }
     for (_, access, set, shape) in REDIS_ROWS.into_iter().filter(|_| has_redis) {
         run_row(cluster, access, &mut unused[set].clone(), shape);

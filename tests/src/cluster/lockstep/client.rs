@@ -1,15 +1,17 @@
-//! The clients of the lockstep cluster. They send the requests of `annulus-bench`, without idempotency keys.
+//! The clients of the lockstep cluster. They send the requests of a driver, without hedges: a linearizable PUT has an
+//! idempotency key, and is sent again without one if the key has forgotten too many writes to recognize it.
 //!
 //! Invariant: every request succeeds and every GET returns one value, or the run panics. An error is usually cheaper
 //! than a result, so it must not be counted as one.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use annulus_engine::model::{Instant, Token};
+use annulus_engine::runtime::Runtime as _;
 use annulus_engine::sim::Rng;
 use annulus_net::client_connection::{ClientConnection, Event, Unsent};
-use annulus_net::wire::fields::OperationFlags;
-use annulus_net::wire::hello::{FEATURE_NO_CONTEXT, Hello};
+use annulus_net::wire::fields::{OnceId, OperationFlags};
+use annulus_net::wire::hello::{FEATURE_NO_CONTEXT, FEATURE_ONCE, Hello};
 use annulus_net::wire::operation::Get;
 use annulus_net::wire::request::Outgoing;
 use annulus_net::wire::response::{PageRef, ReadReply, decode_failure, decode_write};
@@ -45,6 +47,16 @@ struct Key {
     bytes: [u8; KEY_SIZE],
     /// From the reply to its last PUT, so that the next one replaces the value and adds no sibling.
     context: Option<Vec<u8>>,
+    /// The `client` values of the idempotency keys of its writes in progress.
+    writers: BTreeSet<u64>,
+}
+
+/// A request that has no reply yet.
+#[derive(Clone, Copy)]
+struct Call {
+    access: Access,
+    key: KeyId,
+    once: Option<OnceId>,
 }
 
 struct Connection {
@@ -53,9 +65,9 @@ struct Connection {
     socket: usize,
     wire: ClientConnection,
     is_open: bool,
-    unsent: VecDeque<(Access, KeyId)>,
+    unsent: VecDeque<Call>,
     /// By request id.
-    unanswered: BTreeMap<u32, (Access, KeyId)>,
+    unanswered: BTreeMap<u32, Call>,
 }
 
 pub(super) struct Clients {
@@ -63,6 +75,9 @@ pub(super) struct Clients {
     rng: Rng,
     keys: Vec<Key>,
     connections: Vec<Connection>,
+    /// The client process that sends the next requests. Each has its own `client` values.
+    pub(super) process: u32,
+    last_number: u64,
 }
 
 /// `k` and the number in 15 digits.
@@ -85,14 +100,15 @@ pub(super) fn new_value(rng: &mut Rng) -> [u8; VALUE_SIZE] {
 
 impl Clients {
     pub(super) fn new(mode: Mode) -> Clients {
-        Clients { mode, rng: Rng::new(1), keys: Vec::new(), connections: Vec::new() }
+        let (keys, connections) = (Vec::new(), Vec::new());
+        Clients { mode, rng: Rng::new(1), keys, connections, process: 0, last_number: 0 }
     }
 
     /// Opens the next connection.
     pub(super) fn connect(&mut self, nodes: &mut [Node], node: usize, now: Instant) {
         let socket = nodes[node].accept(Protocol::Native);
         let sockets = &mut nodes[node].sockets;
-        let hello = Hello { features: FEATURE_NO_CONTEXT, ..Hello::default() };
+        let hello = Hello { features: FEATURE_NO_CONTEXT | FEATURE_ONCE, ..Hello::default() };
         let deadline = now.after_nanos(TIMEOUT_NANOS);
         let wire = ClientConnection::new(&hello, deadline, &mut sockets.all[socket].input);
         sockets.readable.push(socket);
@@ -116,7 +132,7 @@ impl Clients {
     }
 
     pub(super) fn add_key(&mut self, bytes: [u8; KEY_SIZE]) -> KeyId {
-        self.keys.push(Key { bytes, context: None });
+        self.keys.push(Key { bytes, context: None, writers: BTreeSet::new() });
         KeyId(self.keys.len() - 1)
     }
 
@@ -124,8 +140,19 @@ impl Clients {
         &self.keys[key.0].bytes
     }
 
-    pub(super) fn submit(&mut self, connection: usize, access: Access, key: KeyId) {
-        self.connections[connection].unsent.push_back((access, key));
+    pub(super) fn submit(&mut self, nodes: &[Node], connection: usize, access: Access, key: KeyId) {
+        let connection = &mut self.connections[connection];
+        let once = (self.mode == Mode::Linearizable && access == Access::Put).then(|| {
+            let wall = nodes[connection.node].executor.runtime().wall();
+            self.last_number = wall.0.max(self.last_number + 1);
+            // A driver takes the lowest value that is free on the key.
+            let mut client = u64::from(self.process + 1) << u32::BITS;
+            while !self.keys[key.0].writers.insert(client) {
+                client += 1;
+            }
+            OnceId { client, number: self.last_number }
+        });
+        connection.unsent.push_back(Call { access, key, once });
     }
 
     /// Passes the queued requests to the nodes, as far as the windows allow.
@@ -133,12 +160,12 @@ impl Clients {
         for connection in self.connections.iter_mut().filter(|it| !it.unsent.is_empty()) {
             let sockets = &mut nodes[connection.node].sockets;
             let input = &mut sockets.all[connection.socket].input;
-            while let Some(&(access, key)) = connection.unsent.front() {
+            while let Some(&call) = connection.unsent.front() {
                 let value = new_value(&mut self.rng);
-                let request = request(access, &self.keys[key.0], &value);
+                let request = request(call, &self.keys[call.key.0], &value);
                 match connection.wire.send(now, now.after_nanos(TIMEOUT_NANOS), 0, &request, input)
                 {
-                    Ok(id) => connection.unanswered.insert(id, (access, key)),
+                    Ok(id) => connection.unanswered.insert(id, call),
                     Err(Unsent::WindowFull) => break,
                     Err(error) => panic!("cannot send a request: {error}"),
                 };
@@ -152,7 +179,8 @@ impl Clients {
 
     /// Takes the nodes' output, and checks the replies.
     pub(super) fn receive(&mut self, nodes: &mut [Node]) {
-        for Connection { node, socket, wire, is_open, unanswered, .. } in &mut self.connections {
+        for Connection { node, socket, wire, is_open, unsent, unanswered } in &mut self.connections
+        {
             let out = &mut nodes[*node].sockets.all[*socket].out;
             if out.is_empty() {
                 continue;
@@ -161,8 +189,15 @@ impl Clients {
                 Event::Welcome(_) => *is_open = true,
                 Event::Reply(reply) => {
                     let (status, body) = (reply.status, reply.body);
+                    let call = unanswered.remove(&reply.id).expect("the request was sent");
+                    if let Some(once) = call.once {
+                        self.keys[call.key.0].writers.remove(&once.client);
+                        if status == Status::OLD_ID {
+                            return unsent.push_back(Call { once: None, ..call });
+                        }
+                    }
                     assert_eq!(status, Status::OK, "{:?}", decode_failure(status, body));
-                    match unanswered.remove(&reply.id).expect("the request was sent") {
+                    match (call.access, call.key) {
                         (Access::Get, _) => {
                             let values = ReadReply::decode(body).expect("a valid reply").values;
                             assert!(matches!(&*values, [it] if it.value.len() == VALUE_SIZE));
@@ -186,7 +221,7 @@ impl Clients {
     }
 }
 
-fn request<'a>(access: Access, key: &'a Key, value: &'a [u8]) -> Outgoing<'a> {
+fn request<'a>(Call { access, once, .. }: Call, key: &'a Key, value: &'a [u8]) -> Outgoing<'a> {
     // The token is not sent.
     let token = Token::MIN;
     let namespace = if access == Access::PutElsewhere { DEFAULT_NAMESPACE } else { NAMESPACE };
@@ -217,7 +252,11 @@ fn request<'a>(access: Access, key: &'a Key, value: &'a [u8]) -> Outgoing<'a> {
             key: &key.bytes,
             value: value.into(),
             ttl: Ttl::Never,
-            options: WriteOptions { context: key.context.as_deref(), ..WriteOptions::default() },
+            options: WriteOptions {
+                context: key.context.as_deref(),
+                once,
+                ..WriteOptions::default()
+            },
         }),
     })
 }

@@ -245,7 +245,7 @@ async fn open_server(
         ..Options::default()
     };
     // Holds all records of a run, and takes little time to create.
-    options.log.segment_size = 4 << 20;
+    options.log.segment_size = if identity.shard_count == 1 { 8 << 20 } else { 4 << 20 };
     disk.create_dir(Path::new("data")).await?;
     let dir = Path::new("data/shard-000");
     let shard = Shard::open(disk.clone(), runtime.clone(), dir, &identity, options, None).await?;

@@ -8,6 +8,7 @@ pub use crate::linearizable::key_token::KeyToken;
 pub use crate::linearizable::proposer::clocks::{
     ClockRange, ClockUse, START_LEAD_US_MAX, starts_too_early,
 };
+pub use crate::linearizable::single::{conclusion, is_crowded, may_replace, remember};
 pub use crate::message::batch::offers::{KeyOffers, OfferTerms};
 pub use crate::message::rebuild::{HOLES_MAX, RebuildPage, RebuildPrefix, RebuildRead};
 pub use crate::rebuild::{Choice, Copies, Doubt, KeyCopy, Source, account_for, doubts};

@@ -47,7 +47,8 @@
 //!
 //! [`acceptor`] has the promises of a shard, [`proposer`] one operation of a client, [`recent`] the
 //! state that the next one on the key starts with, [`value`] the version, which stays the same when a
-//! value is put again under a greater ballot. `batch.rs` runs the first attempt of many writes at once.
+//! value is put again under a greater ballot. `batch.rs` runs the first attempt of many writes at once, and
+//! `single.rs` has the rules of a node without peers.
 
 pub mod acceptor;
 pub(crate) mod batch;
@@ -59,6 +60,7 @@ mod offer;
 pub mod once;
 pub mod proposer;
 pub mod recent;
+pub(crate) mod single;
 pub mod value;
 
 #[cfg(test)]

@@ -54,6 +54,8 @@ pub enum SafetyRule {
     IgnoreLaterAnnouncements,
     /// A promise waits for the writes of its key that are in the log, but not in a memtable yet.
     AwaitLogged,
+    /// A single node builds a write on the last record of its key in the log, even if that is not synced yet.
+    BuildOnUnsynced,
     /// A round answers only the queued operations that had arrived before it contacted the replicas.
     ServeEarlierArrivals,
     /// Queued writes succeed with the first one only if that was applied by the proposal which includes them.

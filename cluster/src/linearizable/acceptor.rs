@@ -198,6 +198,13 @@ impl Promises {
         self.retry_window.note(record);
     }
 
+    /// A single node has added an idempotency key with this number to a record, without a promise.
+    #[doc(hidden)]
+    #[inline]
+    pub fn note_number(&mut self, number: u64, timestamp: Timestamp) {
+        self.retry_window.note_number(number, timestamp);
+    }
+
     /// A blind offer of this ballot may replace the records up to the result without reading them.
     #[doc(hidden)]
     #[inline]

@@ -80,8 +80,13 @@ impl RetryWindow {
     /// The replica has stored a record.
     #[inline]
     pub(super) fn note(&mut self, record: &RecordRef<'_>) {
-        let number = value::greatest_number(record);
-        if number > record.timestamp.wall().0 + USUAL_LEAD_US {
+        self.note_number(value::greatest_number(record), record.timestamp);
+    }
+
+    /// The replica has stored the number of an idempotency key under this ballot.
+    #[inline]
+    pub(super) fn note_number(&mut self, number: u64, ballot: Timestamp) {
+        if number > ballot.wall().0 + USUAL_LEAD_US {
             self.early_number_max = self.early_number_max.max(number);
         }
     }

@@ -138,19 +138,21 @@ fn encode(
         bytes[0] |= GONE;
         bytes.put_u64(gone);
     }
-    for (id, _) in memory.made.iter().filter(|(_, made)| *made == version) {
-        bytes[0] |= ONCE;
-        put_id(*id, bytes);
-    }
-    let others = memory.made.iter().filter(|(_, made)| *made != version);
-    let count = others.clone().count();
-    if count > 0 || memory.forgotten > 0 {
+    let others = match &memory.made[..] {
+        [others @ .., (id, made)] if *made == version => {
+            bytes[0] |= ONCE;
+            bytes.put_u64(id.client);
+            bytes.put_u64(id.number);
+            others
+        }
+        all => all,
+    };
+    if !others.is_empty() || memory.forgotten > 0 {
         bytes[0] |= OTHERS;
-        bytes.put_u8(u8::try_from(count).unwrap_or(u8::MAX));
+        bytes.put_u8(u8::try_from(others.len()).unwrap_or(u8::MAX));
         bytes.put_u64(memory.forgotten);
         for (id, version) in others {
-            put_id(*id, bytes);
-            put_version(*version, bytes);
+            put_entry(*id, *version, bytes);
         }
     }
     if memory.fence > 0 {
@@ -161,8 +163,7 @@ fn encode(
         bytes[0] |= SUMS;
         bytes.put_u8(u8::try_from(memory.sums.len()).expect("at most SUMS_MAX"));
         for sum in &memory.sums {
-            put_id(sum.id, bytes);
-            put_version(sum.version, bytes);
+            put_entry(sum.id, sum.version, bytes);
             bytes.put_u64(sum.value.cast_unsigned());
         }
     }
@@ -264,6 +265,14 @@ pub(super) fn head_of(record: &RecordRef<'_>) -> Head {
     with_start(record, |start| start.head(record))
 }
 
+/// The same and [`head_size`], from one pass over the header.
+#[doc(hidden)]
+#[inline]
+#[must_use]
+pub fn head_and_size(record: &RecordRef<'_>) -> (Head, usize) {
+    with_start(record, |start| (start.head(record), start.size))
+}
+
 /// The writes that a stored record remembers.
 #[must_use]
 pub fn memory_of(record: &RecordRef<'_>) -> Memory {
@@ -292,10 +301,10 @@ pub(super) fn parse(record: &RecordRef<'_>, memory: &mut Memory) -> (Head, bool)
         memory.clear();
         (memory.forgotten, memory.fence) = (start.forgotten, start.fence);
         if start.form & (ONCE | OTHERS) != 0 {
-            let mut others = Reader::new(start.others);
-            let entry = || Some((id(&mut others).ok()?, read_version(&mut others).ok()?));
-            memory.made.extend(std::iter::from_fn(entry));
-            memory.made.extend(start.id.map(|id| (id, head.version)));
+            memory.made.extend(start.others.as_chunks().0.iter().map(read_entry));
+            if let Some(id) = start.id {
+                memory.made.push((id, head.version));
+            }
         }
         if start.form & SUMS != 0 {
             let mut sums = Reader::new(start.sums);
@@ -440,11 +449,25 @@ fn with_parsed_start<T>(record: &RecordRef<'_>, read: impl FnOnce(&Start<'_>) ->
     read(&start)
 }
 
-fn put_id(id: OnceId, out: &mut Vec<u8>) {
-    out.put_u64(id.client);
-    out.put_u64(id.number);
+/// Each write of a key copies all its entries, so they are written and read in one piece.
+#[inline]
+fn put_entry(id: OnceId, (timestamp, dot): Version, out: &mut Vec<u8>) {
+    let mut entry = [0; ENTRY_SIZE];
+    entry[..8].copy_from_slice(&id.client.to_le_bytes());
+    entry[8..16].copy_from_slice(&id.number.to_le_bytes());
+    entry[16..24].copy_from_slice(&timestamp.0.to_le_bytes());
+    entry[24..28].copy_from_slice(&dot.origin.0.to_le_bytes());
+    entry[28..].copy_from_slice(&dot.sequence.to_le_bytes());
+    out.extend_from_slice(&entry);
 }
 
+#[inline]
+fn read_entry(entry: &[u8; ENTRY_SIZE]) -> (OnceId, Version) {
+    let reader = &mut Reader::new(entry);
+    id(reader).ok().zip(read_version(reader).ok()).expect("an entry has both")
+}
+
+#[inline]
 fn id(reader: &mut Reader<'_>) -> Result<OnceId, Malformed> {
     Ok(OnceId { client: reader.u64()?, number: reader.u64()? })
 }
@@ -455,6 +478,7 @@ fn put_version((timestamp, dot): Version, out: &mut Vec<u8>) {
     out.put_u64(dot.sequence);
 }
 
+#[inline]
 fn read_version(reader: &mut Reader<'_>) -> Result<Version, Malformed> {
     let (timestamp, origin) = (Timestamp(reader.u64()?), OriginId(reader.u32()?));
     Ok((timestamp, Dot { origin, sequence: reader.u64()? }))

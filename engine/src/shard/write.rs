@@ -10,6 +10,7 @@
 use super::Shard;
 use super::backlog::BacklogWait;
 use super::read::Probe;
+use super::replicate::check_single_write;
 use crate::disk::Disk;
 use crate::log::Lsn;
 use crate::model::causality::{InvalidState, KeyState, Sibling};
@@ -97,11 +98,47 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     pub fn apply(&self, mutation: &Mutation<'_>, wall: WallMicros) -> Result<Applied> {
         debug_assert!(!Self::needs_read(mutation));
         self.admit_mutation(mutation)?;
-        let (timestamp, dot) = self.stamp(mutation, wall)?;
+        let (timestamp, dot) = self.stamp(mutation.token, mutation.context, wall)?;
         let record = self.record_of(mutation, timestamp, dot);
         let lsn = self.append(&record, true)?;
         self.issue(mutation.token, dot);
         Ok(Applied { lsn, timestamp, dot })
+    }
+
+    /// The version of the next write of a token, for a value that depends on it. Pass the record to [`Shard::apply_next`]
+    /// before any other write, or drop the version.
+    ///
+    /// # Errors
+    /// `Full`, `Busy`, `Poisoned`. State: unchanged.
+    #[doc(hidden)]
+    #[inline]
+    pub fn next_version(&self, token: Token, wall: WallMicros) -> Result<(Timestamp, Dot)> {
+        self.stamp(token, None, wall)
+    }
+
+    /// Appends the record of [`Shard::next_version`], with the `kind` of [`Shard::merge_as`].
+    ///
+    /// # Errors
+    /// As [`Shard::apply`].
+    #[doc(hidden)]
+    #[inline]
+    pub fn apply_next(&self, kind: Kind, record: &RecordRef<'_>) -> Result<Applied> {
+        let RecordRef { token, timestamp, dot, .. } = *record;
+        assert_eq!(timestamp, self.clock_last(), "no other version was assigned in between");
+        check_single_write(record)?;
+        self.admit(record.key, record.value.len(), kind == Kind::Put)?;
+        let incarnation = self.state.incarnation_of(token);
+        let lsn = self.append(&RecordRef { incarnation, ..*record }, true)?;
+        self.issue(token, dot);
+        Ok(Applied { lsn, timestamp, dot })
+    }
+
+    /// The last write that may concern the key, unless it is visible.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn last_unsettled(&self, token: Token, namespace: NamespaceId, key: &[u8]) -> Option<Lsn> {
+        self.unsettled(token.for_key(namespace, key), Some(namespace))
     }
 
     /// Applies a write whose condition can be judged from memory; blind writes always can. `None`: the key has to be
@@ -218,7 +255,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         current: Option<&Record>,
         wall: WallMicros,
     ) -> Result<Applied> {
-        let (timestamp, dot) = self.stamp(mutation, wall)?;
+        let (timestamp, dot) = self.stamp(mutation.token, mutation.context, wall)?;
         let written = self.record_of(mutation, timestamp, dot);
         let base = self.base_of(mutation.token);
         let mut state = self.state_of(current, &base)?;
@@ -423,15 +460,20 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Assigns timestamp and dot to a new write; reserves a new ceiling in the log if necessary.
     /// The dot is used up by [`Shard::issue`], when the log has accepted the write.
     #[inline(always)]
-    fn stamp(&self, mutation: &Mutation<'_>, wall: WallMicros) -> Result<(Timestamp, Dot)> {
+    fn stamp(
+        &self,
+        token: Token,
+        context: Option<&Context>,
+        wall: WallMicros,
+    ) -> Result<(Timestamp, Dot)> {
         self.state.handover.admit_version()?;
         let mut versions = self.state.versions.borrow_mut();
-        if let Some(context) = mutation.context {
+        if let Some(context) = context {
             versions.clock.observe(context.timestamp, wall, limits::CLOCK_OFFSET_MAX_US)?;
         }
         let wall = self.state.runtime.stamping(wall);
         let timestamp = versions.clock.tick(wall);
-        let partition = self.partition_of(mutation.token);
+        let partition = self.partition_of(token);
         let sequence = versions.next_sequence(partition);
         self.state.reserve(&mut versions, timestamp, sequence, wall)?;
         if sequence > versions.durable_ceilings().1 {

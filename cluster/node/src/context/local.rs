@@ -281,30 +281,39 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let sample = WriteSample::of_mutation(self.now, &mutation);
         let not_before = self.throttle(sample.bytes);
         let trace = write.options.flags.has(OperationFlags::TRACE);
+        let (namespace, origin) = (write.namespace, None);
+        let logged = Waiting { applied, deadline, not_before, sample, namespace, origin, trace };
+        self.answer_when_visible(target, logged, None, || Label::of_mutation(&mutation));
+    }
+
+    /// Answers a write that has just entered the log, at once or from the write queue. `sum` is the result of an ADD.
+    #[inline(always)]
+    pub(crate) fn answer_when_visible(
+        &mut self,
+        target: Target<'_, '_>,
+        logged: Waiting,
+        sum: Option<[u8; 8]>,
+        label: impl FnOnce() -> Label,
+    ) {
+        let Waiting { applied, not_before, sample, trace, .. } = logged;
         let may_answer = not_before == self.now && !trace && self.writes.is_empty();
         if may_answer && self.store.visible() >= applied.lsn {
             self.count_write(sample);
             let kind = if target.is_forwarded() { Immediate::Forwarded } else { Immediate::Write };
-            self.timings.count_immediate(kind, || Label::of_mutation(&mutation));
+            self.timings.count_immediate(kind, label);
             self.admission.answered();
-            return target.answer(&Answer::Written(self.write_info(&applied, &[], &[])));
+            let info = self.write_info(&applied, sum.as_slice().as_flattened(), &[]);
+            return target.answer(&Answer::Written(info));
         }
-        let label = || Label::of_mutation(&mutation);
         let origin = match not_before == self.now {
             true => self.timings.defer_logged(target, label),
             false => self.timings.defer(target, Stage::LogSync, label()),
         };
-        let origin = Some(WriteOrigin::Request(origin));
-        let namespace = write.namespace;
-        self.writes.push(Waiting {
-            applied,
-            deadline,
-            not_before,
-            sample,
-            namespace,
-            origin,
-            trace,
+        let origin = Some(match sum {
+            Some(sum) => WriteOrigin::Add(origin, sum),
+            None => WriteOrigin::Request(origin),
         });
+        self.writes.push(Waiting { origin, ..logged });
     }
 
     /// Appends a client's write to the log, if that needs no read from the disk. Answers the request if its

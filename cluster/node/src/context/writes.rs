@@ -17,6 +17,8 @@ use crate::delivery::answer::{Origin, PeerRequest};
 pub(crate) enum WriteOrigin {
     /// A request.
     Request(Origin),
+    /// An ADD, whose reply contains this sum, little-endian.
+    Add(Origin, [u8; 8]),
     /// A replicated operation, of which this is the local part.
     Operation(OpId),
     /// The linearizable operation with this ID, whose proposal this is.

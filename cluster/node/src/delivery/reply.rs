@@ -252,12 +252,12 @@ pub fn with_client_record<T>(record: &RecordRef<'_>, show: impl FnOnce(&RecordRe
     if let Some(bytes) = value::plain(record) {
         return show(&RecordRef { value: Value::Whole(bytes), ..*record });
     }
-    let Head { version: (timestamp, dot), is_put, expiry_ms, .. } = Head::of(record);
+    let (Head { version: (timestamp, dot), is_put, expiry_ms, .. }, head) =
+        value::head_and_size(record);
     if !is_put {
         let (kind, value) = (Kind::Delete, Value::EMPTY);
         return show(&RecordRef { kind, timestamp, dot, expiry_ms: 0, value, ..*record });
     }
-    let head = value::head_size(record);
     match record.value {
         Value::Whole(bytes) => {
             let value = Value::Whole(&bytes[head..]);

@@ -8,7 +8,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Applied;
-use annulus_net::wire::response::Failure;
+use annulus_net::wire::response::{Failure, WriteInfo};
 use annulus_net::wire::status::Status;
 
 use crate::Replication;
@@ -54,7 +54,7 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
         // It was answered at its deadline, or is a read repair.
         let Some(origin) = origin else { continue };
         let request = match &origin {
-            WriteOrigin::Request(origin) => Some(origin),
+            WriteOrigin::Request(origin) | WriteOrigin::Add(origin, _) => Some(origin),
             WriteOrigin::Operation(op) => replication.quorums.origin_of(*op),
             WriteOrigin::Proposal(id) => replication.paxos.origin_of(*id),
             &WriteOrigin::Offers(PeerRequest { from, id }, _) => {
@@ -64,7 +64,7 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
         cx.timings.logged(request, began, not_before, count);
         // Writes that other nodes coordinate are counted there, those that this shard coordinates when they
         // are answered.
-        if matches!(&origin, WriteOrigin::Request(origin) if origin.is_client()) {
+        if matches!(&origin, WriteOrigin::Request(it) | WriteOrigin::Add(it, _) if it.is_client()) {
             cx.watched.usage.get_mut().enter(namespace);
             cx.count_write(sample);
         }
@@ -122,7 +122,12 @@ fn answer_write<D: Disk, R: Runtime>(
     answer: &Answer<'_>,
 ) {
     match origin {
-        WriteOrigin::Request(origin) => clients.answer(cx, origin, answer),
+        WriteOrigin::Add(origin, sum) if let Answer::Written(info) = answer => {
+            clients.answer(cx, origin, &Answer::Written(WriteInfo { context: &sum, ..*info }));
+        }
+        WriteOrigin::Request(origin) | WriteOrigin::Add(origin, _) => {
+            clients.answer(cx, origin, answer);
+        }
         WriteOrigin::Operation(op) => replication.quorums.own_part_done(cx, op, answer),
         WriteOrigin::Proposal(id) => {
             replication.paxos.logged(cx, id, !matches!(answer, Answer::Failure(_)));

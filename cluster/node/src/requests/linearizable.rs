@@ -387,15 +387,12 @@ impl Paxos {
         if operation.origin.is_none() {
             chosen::answer(cx, self.repairing.remove(&operation.id), operation, ended, clients);
         }
-        match operation.record(&operation.proposal) {
-            Some(_) if !operation.machine.is_accepted() => {
-                self.single.note_undecided(cx.store.appended());
-            }
-            // What a majority has accepted is kept for the next write of the key.
-            Some(record) if operation.until > record.timestamp => {
-                self.recent.keep_record(&record, operation.epoch, operation.until);
-            }
-            _ => {}
+        // What a majority has accepted is kept for the next write of the key.
+        if let Some(record) = operation.record(&operation.proposal)
+            && operation.machine.is_accepted()
+            && operation.until > record.timestamp
+        {
+            self.recent.keep_record(&record, operation.epoch, operation.until);
         }
         if matches!(operation.machine.goal(), Goal::Write(_, Some(_))) {
             // The timestamps of its record may run ahead of the clock.

@@ -16,6 +16,7 @@ mod linearizable_offers;
 mod linearizable_one_disk;
 mod linearizable_reads;
 mod linearizable_rounds;
+mod linearizable_single;
 mod linearizable_writes;
 mod locks;
 mod moves;

@@ -243,7 +243,8 @@ impl Paxos {
 }
 
 /// The goal of the operation, and the value to write.
-fn goal_of<'a, D: Disk, R: Runtime>(
+#[inline]
+pub(super) fn goal_of<'a, D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     request: &'a Request<'a>,
 ) -> Result<(Goal, Option<Write>, Value<'a>), Failure<'static>> {

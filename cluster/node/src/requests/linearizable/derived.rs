@@ -10,7 +10,7 @@ use std::io::Write as _;
 use annulus_cluster::internal::ClockUse;
 use annulus_cluster::linearizable::{Expect, Head};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Dot, OriginId, Timestamp, Value, WallMicros};
+use annulus_engine::model::{Dot, OriginId, RecordRef, Timestamp, Value, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_net::internal::parse_integer;
 use annulus_net::wire::fields::{OnceId, OperationFlags, Version};
@@ -27,7 +27,7 @@ use crate::requests::linearizable::operation::{Derived, Expiry, Increment, Opera
 use crate::requests::linearizable::{Paxos, Slot};
 
 /// Most bytes of an integer in decimal.
-const INTEGER_SIZE_MAX: usize = 20;
+pub(super) const INTEGER_SIZE_MAX: usize = 20;
 /// A condition that no record meets.
 const NEVER: Expect =
     Expect::Version((Timestamp(1), Dot { origin: OriginId(u32::MAX), sequence: 1 }));
@@ -51,6 +51,20 @@ impl Increment {
         };
         self.sum = sum;
         Some(live.map_or(self.expiry, |(head, _)| Expiry { at_ms: head.expiry_ms, ttl_ms: 0 }))
+    }
+
+    /// The same for a stored record, whose head is `live` unless it has no live value.
+    pub(super) fn apply_to_record(
+        &mut self,
+        live: Option<&Head>,
+        record: Option<&RecordRef<'_>>,
+    ) -> Option<Expiry> {
+        match live.zip(record) {
+            Some((head, record)) => {
+                with_client_record(record, |it| self.apply(Some((head, it.value))))
+            }
+            None => self.apply(None),
+        }
     }
 
     pub(super) fn refusal(self) -> Failure<'static> {

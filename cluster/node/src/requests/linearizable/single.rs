@@ -1,36 +1,34 @@
 //! Linearizable keys on a single node: reads and writes without the consensus protocol.
 //!
-//! The node's own replica is a majority, so a record is chosen when it is visible. A read returns the visible record,
-//! and a write is appended like one of a last-write-wins namespace, with the header of a register.
+//! The node's own replica is a majority, so a record is chosen when it is visible. A read returns the visible record.
+//! `write.rs` appends a write like one of a last-write-wins namespace, with the header that a proposer would build.
 //!
-//! Invariant: a write takes this path only while no proposal for its key is queued or undecided, and only if the record
-//! that it replaces remembers no idempotency key that a client may still retry. Every other write is proposed.
+//! Invariant: a request takes this path only if no unfinished proposal can change its result.
+
+mod unsynced;
+mod write;
 
 use std::collections::BTreeMap;
 
 use annulus_cluster::internal::KeyToken;
+use annulus_cluster::linearizable::Head;
 use annulus_cluster::linearizable::once::KEPT_MS;
-use annulus_cluster::linearizable::{Expect, Head, Memory, value};
 use annulus_engine::disk::Disk;
-use annulus_engine::log::Lsn;
-use annulus_engine::model::{Instant, NamespaceId, RecordRef, Timestamp, Token, TokenRange, Value};
+use annulus_engine::model::{Instant, NamespaceId, RecordRef, Timestamp, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Probe;
-use annulus_net::wire::fields::{Condition, OperationFlags};
-use annulus_net::wire::operation::{Get, Operation as Request, WriteOptions};
+use annulus_net::wire::fields::OperationFlags;
+use annulus_net::wire::operation::{Delete, Get, Operation as Request, Put};
 
+use self::unsynced::UnsyncedRecords;
 use crate::context::Context;
-use crate::context::local::{ClientWrite, ResolvedOperation};
-use crate::delivery::answer::Answer;
 use crate::delivery::reply::Target;
 use crate::replica::voting;
 use crate::requests::linearizable::Paxos;
 
-/// Largest buffer that is kept for the next write, in bytes.
-const BUFFER_SIZE_MAX: usize = 64 << 10;
 /// Requests with one of these flags are left to the protocol.
 const PROTOCOL_FLAGS: OperationFlags =
-    OperationFlags(OperationFlags::TRACE.0 | OperationFlags::SLOPPY.0 | OperationFlags::ADD.0);
+    OperationFlags(OperationFlags::TRACE.0 | OperationFlags::SLOPPY.0);
 
 /// What a single node must know to bypass the protocol.
 pub(super) struct SingleNode {
@@ -38,8 +36,7 @@ pub(super) struct SingleNode {
     all_remember_until_ms: u64,
     /// The same for the records of one namespace.
     remember_until_ms: BTreeMap<NamespaceId, u64>,
-    /// The end of the log when a proposal last ended before it was visible.
-    undecided: Option<Lsn>,
+    unsynced: UnsyncedRecords,
     /// For each partition, whether this replica is known to vote.
     voting: Vec<bool>,
     /// The stored form of the value that is being written.
@@ -52,7 +49,7 @@ impl SingleNode {
         SingleNode {
             all_remember_until_ms: floor.wall().as_millis() + KEPT_MS,
             remember_until_ms: BTreeMap::new(),
-            undecided: None,
+            unsynced: UnsyncedRecords::default(),
             voting: Vec::new(),
             buffer: Vec::new(),
         }
@@ -64,16 +61,11 @@ impl SingleNode {
         self.voting.clear();
     }
 
-    /// A write with an idempotency key was proposed at this time.
+    /// A write with an idempotency key was appended or proposed at this time.
     pub(super) fn note_retryable(&mut self, namespace: NamespaceId, now_ms: u64) {
         if self.remember_until_ms.insert(namespace, now_ms + KEPT_MS).is_none() {
             self.remember_until_ms.retain(|_, until_ms| *until_ms >= now_ms);
         }
-    }
-
-    /// A proposal has ended, and the log up to `appended` may still make it visible.
-    pub(super) fn note_undecided(&mut self, appended: Lsn) {
-        self.undecided = Some(appended);
     }
 
     /// Whether this node is a complete replica of the token. It remains one while it is alone.
@@ -109,16 +101,17 @@ pub(crate) fn execute<'r, 's, D: Disk, R: Runtime>(
     if !paxos.single.votes(cx, request.token()) {
         return Some(target);
     }
-    match cx.resolve_operation(request) {
-        Ok(ResolvedOperation::Read(get))
-            if get.flags.only(PROTOCOL_FLAGS).0 == 0 && !may_be_renewed(paxos, cx, get) =>
-        {
+    let is_direct = |flags: OperationFlags| flags.only(PROTOCOL_FLAGS).0 == 0;
+    match request {
+        Request::Get(get) if is_direct(get.flags) && !may_be_renewed(paxos, cx, get) => {
             let as_of = cx.store.complete_up_to(cx.wall);
             cx.get(target, deadline, get, as_of);
             None
         }
-        Ok(ResolvedOperation::Write(write)) if may_bypass(paxos, cx, &write) => {
-            append(paxos, cx, target, deadline, &write)
+        Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. })
+            if is_direct(options.flags) =>
+        {
+            write::execute(paxos, cx, target, deadline, request, options.flags)
         }
         _ => Some(target),
     }
@@ -136,69 +129,4 @@ fn may_be_renewed<D: Disk, R: Runtime>(paxos: &Paxos, cx: &Context<D, R>, get: &
             cx.store.probe(get.token, get.namespace, get.key, is_expired),
             Probe::Done(false)
         )
-}
-
-fn may_bypass<D: Disk, R: Runtime>(
-    paxos: &Paxos,
-    cx: &Context<D, R>,
-    write: &ClientWrite<'_>,
-) -> bool {
-    let WriteOptions { once, context, flags, .. } = *write.options;
-    // The store counts the header towards the limit.
-    let size_max = cx.server_info.welcome.limits.value_size_max as usize;
-    once.is_none()
-        && context.is_none()
-        && flags.only(PROTOCOL_FLAGS).0 == 0
-        && write.value.is_none_or(|value| value.len() < size_max)
-        && !paxos.has_proposals(KeyToken::new(write.token, write.namespace, write.key))
-        && paxos.single.undecided.is_none_or(|lsn| lsn <= cx.store.visible())
-        && !cx.store.is_unknown(write.token)
-}
-
-/// Evaluates the condition and appends the write. Returns the target if the record in memory does not suffice.
-fn append<'r, 's, D: Disk, R: Runtime>(
-    paxos: &mut Paxos,
-    cx: &mut Context<D, R>,
-    target: Target<'r, 's>,
-    deadline: Instant,
-    write: &ClientWrite<'_>,
-) -> Option<Target<'r, 's>> {
-    let ClientWrite { token, namespace, key, .. } = *write;
-    let expect = match write.options.condition {
-        Condition::Always => Expect::Always,
-        _ if voting::is_settling(cx, token, namespace, key) => return Some(target),
-        Condition::IfAbsent => Expect::Absent,
-        Condition::IfVersion(version) => Expect::Version((version.timestamp, version.dot)),
-    };
-    let may_remember = paxos.single.may_remember(namespace, cx.wall.as_millis());
-    if may_remember || expect != Expect::Always {
-        let remembers =
-            |it: &RecordRef<'_>| may_remember && value::memory_of(it) != Memory::default();
-        let probe = cx.store.probe(token, namespace, key, |found| {
-            (found.as_ref().map(Head::of), found.as_ref().is_some_and(remembers))
-        });
-        let Probe::Done((head, false)) = probe else { return Some(target) };
-        if !expect.holds(head.as_ref(), cx.wall) {
-            let live = head.filter(|head| head.is_live(cx.wall));
-            cx.admission.answered();
-            target.answer(&Answer::condition_false(live.map(|head| head.version)));
-            return None;
-        }
-    }
-    // The next proposal must not build on the record that this write replaces.
-    paxos.recent.take_in_place(token, (namespace, key), cx.network.topology.generation());
-    let buffer = &mut paxos.single.buffer;
-    let value = write.value.map(|value| {
-        buffer.clear();
-        buffer.extend_from_slice(&value::PLAIN_HEADER);
-        value.copy_to(buffer);
-        Value::Whole(&buffer[..])
-    });
-    let options = &WriteOptions { condition: Condition::Always, ..*write.options };
-    let expiry_ms = write.expiry_ms;
-    cx.write(target, deadline, &ClientWrite { token, namespace, key, value, expiry_ms, options });
-    if paxos.single.buffer.capacity() > BUFFER_SIZE_MAX {
-        paxos.single.buffer = Vec::new();
-    }
-    None
 }

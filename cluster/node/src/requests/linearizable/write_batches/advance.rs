@@ -239,10 +239,8 @@ impl Paxos {
         let (fate, write) = (batch.proposer.fate(at), &mut batch.proposer.writes[at]);
         let BatchedWrite { token, version, deadline, .. } = *write;
         let FollowingWrite { place, goal, add, ref key, ref value, .. } = write.payload;
-        match fate {
-            Fate::Logged => self.single.note_undecided(cx.store.appended()),
-            Fate::Unstored => cx.store.void_reserved(token, version),
-            Fate::Offered => {}
+        if fate == Fate::Unstored {
+            cx.store.void_reserved(token, version);
         }
         let begun = Begun {
             write: Some(write.payload.write),

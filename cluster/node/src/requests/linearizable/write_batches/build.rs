@@ -12,7 +12,6 @@ use annulus_engine::runtime::Runtime;
 
 use super::Batch;
 use crate::context::Context;
-use crate::delivery::reply::with_client_record;
 use crate::requests::linearizable::operation::{Expiry, Increment};
 
 /// Whether the write depends on the key's value, and not only on its idempotency keys.
@@ -46,13 +45,8 @@ impl OwnRecord {
         }
         let Some(mut add) = *add else { return Some(OwnRecord { sum: None }) };
         let live = contents.accepted.head.as_ref().filter(|it| it.is_put);
-        let expiry = match live.zip(record) {
-            Some((head, record)) => {
-                with_client_record(record, |it| add.apply(Some((head, it.value))))
-            }
-            None => add.apply(None),
-        };
-        Some(OwnRecord { sum: Some((add.sum, expiry?)) })
+        let expiry = add.apply_to_record(live, record)?;
+        Some(OwnRecord { sum: Some((add.sum, expiry)) })
     }
 }
 

@@ -31,6 +31,7 @@ mod regressions;
 mod repair;
 mod replica_counts;
 mod scans;
+mod single_node;
 mod start;
 mod table_faults;
 mod tables;

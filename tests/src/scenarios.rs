@@ -40,6 +40,7 @@ pub const SCENARIOS: &[Scenario] = &[
     cluster("pipelines", ClusterScenario::draw_with_pipelines, 0..0),
     cluster("locks", ClusterScenario::draw_locks, 0..0),
     cluster("busy-keys", ClusterScenario::draw_busy_keys, 0..0),
+    cluster("single-registers", ClusterScenario::draw_single_registers, 0..24),
     cluster("hedges", ClusterScenario::draw_with_hedges, 0..32),
     cluster("hedged-batches", ClusterScenario::draw_with_hedged_batches, 0..8),
     cluster("distant-hedges", ClusterScenario::draw_with_distant_hedges, 0..8),

@@ -348,6 +348,10 @@ impl Host {
             ..identity(self.address, common)
         };
         let mut options = common.options;
+        // As in production, a node that no other has joined yet opens its shards as the only replica.
+        let newest = common.generations.borrow().newest();
+        let map = newest.as_ref().or(common.schemas[0].as_ref()).and_then(|it| it.map());
+        options.alone |= map.is_some_and(|map| map.members.len() == 1);
         if let Some(durability) = common.redis.others_durability.filter(|_| self.address.node > 0) {
             options.log.durability = durability;
         }

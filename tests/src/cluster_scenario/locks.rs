@@ -1,7 +1,8 @@
 //! Linearizable keys that clients compete for, and that expire while clients renew them.
 
+use annulus_engine::options::Durability;
 use annulus_engine::sim::Rng;
-use annulus_net::wire::fields::Level;
+use annulus_net::wire::fields::{Level, OperationFlags};
 
 use super::{ClusterScenario, MS};
 use crate::calls::Target;
@@ -44,6 +45,33 @@ impl ClusterScenario {
         (options.clients, options.pause_max, options.gather_nanos) = (10, 10 * MS, 40 * MS);
         scenario.nanos = scenario.nanos.clamp(1_500 * MS, 4_000 * MS);
         scenario
+    }
+
+    /// A scenario of a single node whose clients write a few keys at the same time and repeat their writes, with all
+    /// other faults. In some seeds clients hedge, records move to tables, or a second node joins.
+    #[must_use]
+    pub fn draw_single_registers(seed: u64) -> ClusterScenario {
+        let mut rng = Rng::new(seed ^ 0x51A6);
+        let mut scenario = ClusterScenario::draw(seed);
+        let options = &mut scenario.options;
+        (options.nodes, options.replicas, options.durability) = (1, 1, Durability::Sync);
+        let keys = [2, 5, 12][rng.index(3)];
+        options.mix.targets =
+            vec![Target { namespace: REGISTERS, keys, weights: [4, 6, 3, 4, 4], ttl_one_in: 0 }];
+        options.mix.levels = vec![Level::Default];
+        options.mix.flags = vec![OperationFlags::default()];
+        (options.clients, options.pause_max, options.gather_nanos) = (8, 10 * MS, 40 * MS);
+        if options.finalized && rng.one_in(2) {
+            options.hedging_clients = 2;
+        }
+        if rng.one_in(4) {
+            (options.spares, scenario.kills) = (1, 1);
+        }
+        if rng.one_in(3) {
+            (options.has_cache, scenario.flushes) = (rng.one_in(2), rng.between(5, 20));
+        }
+        scenario.nanos = scenario.nanos.clamp(1_500 * MS, 3_000 * MS);
+        scenario.with_expiring_registers()
     }
 
     /// Gives TTLs to the linearizable keys of every third seed. A value can return if the cluster's clock is set back, so

@@ -59,6 +59,11 @@ def parse_arguments() -> argparse.Namespace:
     return options
 
 
+def create(node: Node, namespace: str, *flags: str) -> None:
+    """The limits are those of last-write-wins feeds."""
+    node.run("ns", "create", namespace, "--mode", "lww", *flags)
+
+
 def load(options: argparse.Namespace, node: Node, namespace: str, *arguments: object) -> Any:
     common = ["--addr", node.address, "--ns", namespace, "--cores", options.load_core, "--json"]
     return json.loads(output_of(options.bin / "annulus-bench", "run", *common, "--workload", "put", *arguments))
@@ -129,16 +134,17 @@ def under_load(options: argparse.Namespace) -> dict[str, float]:
 
     latency, cpu = [], []
     with serve(options) as node:
-        rate = int(load(options, node, "default", "--depth", 16, *duration)["throughput_ops"] / 2)
+        create(node, "plain")
+        rate = int(load(options, node, "plain", "--depth", 16, *duration)["throughput_ops"] / 2)
     print(f"half of the peak: {rate} PUTs/s")
     print("CPU/PUT without a feed (us)  with a reader (us)  p99 of a put (us)  p99 of delivery (us)")
     for _ in range(options.rounds):
         # Each side starts empty, so that both flush and compact alike.
         with serve(options) as node:
-            node.run("ns", "create", "plain")
+            create(node, "plain")
             plain_us, _ = at_rate(node, "plain", rate)
         with serve(options) as node:
-            node.run("ns", "create", "feed", "--changes", "1h")
+            create(node, "feed", "--changes", "1h")
             delays_us: list[float] = []
             with live_reader(options, node, delays_us):
                 feed_us, put_p99 = at_rate(node, "feed", rate)
@@ -159,7 +165,7 @@ def catch_up(options: argparse.Namespace) -> float:
     # The changes fill about two memtables, so most of them are read from tables.
     memtable = f"{max(64, options.keys // 1000)}KiB"
     with serve(options, "--memtable-size", memtable) as node:
-        node.run("ns", "create", "feed", "--changes", "1h", "--compression", "none")
+        create(node, "feed", "--changes", "1h", "--compression", "none")
         load(options, node, "feed", "--keys", options.keys, "--preload", "--depth", 64, "--ops", 1)
         node.run("compact")
         start = bytes_read(node)

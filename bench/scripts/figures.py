@@ -414,14 +414,12 @@ def p50(run):
     return run["latency_us"]["p50"]
 
 
-def linearizable():
-    """Makes the namespace `linear`, as soon as all members have met."""
-    create = [ANNULUS, "ns", "create", "linear", "--mode", "linearizable", "--addr", "127.0.0.1:7811"]
-    for _ in range(100):
-        if subprocess.run(create, capture_output=True).returncode == 0:
-            return settle()
-        time.sleep(0.1)
-    sys.exit("no linearizable namespace")
+def create_both_modes():
+    """Makes the namespaces `lww` and `linear`, as soon as all members have met."""
+    for name, mode in (("lww", "lww"), ("linear", "linearizable")):
+        create = [ANNULUS, "ns", "create", name, "--mode", mode, "--addr", "127.0.0.1:7811"]
+        wait_until(f"`{name}` is created", lambda: subprocess.run(create, capture_output=True).returncode == 0, 10)
+    settle()
 
 
 def section_linear():
@@ -431,8 +429,8 @@ def section_linear():
     for _ in range(ARGS.runs):
         with dev() as cluster:
             settle()
-            linearizable()
-            for namespace in ("default", "linear"):
+            create_both_modes()
+            for namespace in ("lww", "linear"):
                 bench(*TO_REPLICAS, *fill, "--ns", namespace, cores=None)
             converged(cluster)
             cas = bench(*TO_REPLICAS, "--workload", "cas", "--keys", "20000", "--conns", "1", "--ns", "linear",
@@ -440,15 +438,15 @@ def section_linear():
             runs.setdefault("cas", []).append(cas)
             for conns in (1, 16):
                 for workload in ("get", "put"):
-                    for namespace in ("default", "linear"):
+                    for namespace in ("lww", "linear"):
                         run = bench(*TO_REPLICAS, "--workload", workload, "--keys", "20000", "--conns",
                                     str(conns), "--ns", namespace, "--duration",
                                     f"{ARGS.seconds}s", cores=None)
                         runs.setdefault((workload, conns, namespace), []).append(run)
     for workload, conns in (("get", 1), ("put", 1), ("get", 16), ("put", 16)):
         pair(f"{workload}, {conns} connections, linearizable", runs[workload, conns, "linear"],
-             runs[workload, conns, "default"], {"p50 us": p50}, rival="a quorum's")
-    pair("compare-and-set, 1 connection, linearizable", runs["cas"], runs["put", 1, "default"],
+             runs[workload, conns, "lww"], {"p50 us": p50}, rival="a quorum's")
+    pair("compare-and-set, 1 connection, linearizable", runs["cas"], runs["put", 1, "lww"],
          {"p50 us": lambda run: run["writes_us"]["p50"]}, rival="a quorum's put")
 
 
@@ -520,8 +518,8 @@ def section_etcd():
         theirs.append(done.stdout)
         with dev():
             settle()
-            linearizable()
-            for namespace, runs in (("default", ours), ("linear", strict)):
+            create_both_modes()
+            for namespace, runs in (("lww", ours), ("linear", strict)):
                 runs.append(bench(*TO_REPLICAS, "--workload", "put", "--keys", "100000", "--value-size",
                                   "100", "--conns", "50", "--ns", namespace, "--duration",
                                   f"{ARGS.seconds}s", cores=None))

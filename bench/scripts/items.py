@@ -55,7 +55,7 @@ class Target:
 
     def fill(self, namespace: str, keys: int, group_items: int) -> tuple[object, ...]:
         """Creates and fills a namespace, and returns the flags that address its items."""
-        self.node.run("ns", "create", namespace, "--items")
+        self.node.run("ns", "create", namespace, "--items", "--mode", "lww")
         flags = ("--ns", namespace, "--group-items", group_items, "--conns", 8, "--depth", 4)
         self.load(*flags, "--keys", keys, "--workload", "put", "--preload", "--ops", 1)
         return flags
@@ -129,7 +129,9 @@ def count_instructions(options: argparse.Namespace, workload: str, requests: int
         with tempfile.NamedTemporaryFile("r", dir=options.dir) as counts:
             valgrind = ("valgrind", "-q", "--tool=cachegrind", "--cache-sim=no", f"--cachegrind-out-file={counts.name}")
             with node(options, ("--io", "threads", "--memory", "512MiB"), program, valgrind) as server:
-                shape = ("--keys", 10_000, "--preload", "--conns", 1, "--depth", 16)
+                # The default mode depends on the build.
+                server.node.run("ns", "create", "plain", "--mode", "lww")
+                shape = ("--ns", "plain", "--keys", 10_000, "--preload", "--conns", 1, "--depth", 16)
                 server.load(*shape, "--workload", workload, "--ops", ops)
             return int(counts.read().rpartition("summary:")[2])
 

@@ -94,6 +94,8 @@ class Contender:
         self._seeds = itertools.count(1)
         self.node = stack.enter_context(Node(program.resolve(), directory, options))
         stack.callback(self.node.process.send_signal, signal.SIGCONT)
+        # The default mode depends on the build.
+        self.node.run("ns", "create", "data", "--mode", "lww")
         if self.run("--preload", "--workload", "get", "--ops", 1).errors:
             raise BenchmarkError(f"cannot load the keys into {program}")
 
@@ -106,7 +108,7 @@ class Contender:
     def command(self, *flags: object) -> list[str]:
         shape = ["--keys", self.keys, "--key-size", KEY_SIZE, "--value-size", self.data.value_size]
         shape += ["--compression-ratio", self.data.compression, "--conns", CONNECTIONS, "--depth", self.data.depth]
-        shape += ["--seed", next(self._seeds)]
+        shape += ["--ns", "data", "--seed", next(self._seeds)]
         return [str(word) for word in (*self._bench, "--addr", self.node.address, *shape, *flags)]
 
     def run(self, *flags: object, beside: Sequence[object] = ()) -> Turn:

@@ -68,7 +68,7 @@ class Checker:
 
 
 def run(lab: Lab, options: Options) -> None:
-    data = Dataset("default", round(options.gigabytes * 1e9 / RECORD_BYTES))
+    data = Dataset("data", round(options.gigabytes * 1e9 / RECORD_BYTES))
     data_bytes, free = data.count * RECORD_BYTES, shutil.disk_usage(lab.directory).free
     if free < SPACE_FACTOR * data_bytes:
         raise BenchmarkError(
@@ -99,6 +99,8 @@ def run(lab: Lab, options: Options) -> None:
         )
 
     node = lab.start(serve)
+    # The check after the join reads one of two replicas, which a linearizable namespace does not allow.
+    lab.annulus(node, "ns", "create", data.namespace, "--mode", "lww")
     checker = Checker(lab, data, options.full_checks, json.loads(lab.annulus(node, "status", "--json"))["partitions"])
     with lab.measure() as result:
         data.load(lab, node, connections)

@@ -145,6 +145,8 @@ STEPS = (
         'python3 -B bench/scripts/growth --check --bin "$built" --dir "$built"',
         ("bench/scripts/growth/*.py", "bench/scripts/launcher.py"),
     ),
+    # Compiles while the tests wait, so that the drivers' suites need not.
+    Step("client-tools", Lane.IDLE, 'tests/clients/run.sh "$built/annulus" tools'),
     Step(
         "extended-simulation",
         Lane.IDLE,
@@ -236,7 +238,7 @@ def named(*names: str) -> tuple[Step, ...]:
 # Must end within 45 minutes on two slow cores, of which the first build takes 24.
 DEFAULT = named(
     *("format", "clippy", "tidy", "rustdoc", "python-lints", "tiers", "licences"),
-    *("build", "tests", "released-data"),
+    *("build", "tests", "released-data", "client-tools"),
     *(f"clients-{driver}" for driver in ("python", "go", "java", "rust")),
 )
 

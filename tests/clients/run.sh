@@ -17,6 +17,7 @@ PROGRAM is the `annulus` of `cargo test --workspace --no-run`. The suites up to 
   pages       the Python and JavaScript examples of the manual
   restart     Redis clients of Python and Node.js through a rolling restart
   frameworks  the same for Jedis, Lettuce, Spring Boot, go-redis and rueidis
+  tools       only compiles the wheel and the Go linter, which later suites reuse
   soak        all four drivers, backups and repeated faults for SOAK_SECONDS (default 1800)
 
 These suites check the last release, which releases.txt names:
@@ -81,6 +82,12 @@ install_npm_packages() (
 # check_driver LANGUAGE [--build]: leaves the test program $work/drivers/driver-LANGUAGE.
 check_driver() { timeout --kill-after=10 900 "$root/net/$1/check.sh" "${@:2}" "$annulus" "$work/drivers"; }
 
+suite_tools() {
+    use_wheel "$root/.ci/requirements.txt"
+    need_go
+    need_staticcheck
+}
+
 suite_python() {
     use_wheel "$root/.ci/requirements.txt"
     wheel_version="$(python -c 'import annulus; print(annulus.__version__)')"
@@ -122,7 +129,7 @@ suite_rust() {
     start_node
     # rustup selects the toolchain by the current directory.
     cd "$root"
-    sed -n 's/^annulus \(ns create .*\)/\1/p' "$page" | xargs -L 1 "$annulus" >/dev/null
+    sed -n 's/^annulus \(ns create .*\)/\1/p' "$page" | xargs -r -L 1 "$annulus" >/dev/null
     awk '/^```/ && inside { exit } inside; /^```rust/ { inside = 1 }' "$page" | sed "s/127.0.0.1:7301/$ANNULUS_ADDR/" |
         rustc --edition 2024 "${libraries[@]}" -o "$work/example" -
     timeout 60 "$work/example"

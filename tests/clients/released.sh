@@ -30,16 +30,16 @@ read_exclusions() {
 }
 
 # Deletes the excluded files below the current directory. A pattern that matches nothing is an error.
-# Sets `skipped` to the excluded Go tests, as a pattern for `go test -skip`.
+# Sets the array `skipped` to the other excluded tests.
 delete_excluded_files() {
     local test
     read_exclusions
-    skipped=
+    skipped=()
     for test in "${excluded[@]}"; do
         # shellcheck disable=SC2086
         case $test in
             *.go | *.java) rm -- $test ;;
-            *) skipped+="${skipped:+|}^${test//\//\$/^}\$" ;;
+            *) skipped+=("$test") ;;
         esac
     done
 }
@@ -63,9 +63,10 @@ use_go() {
 suite_released-go() {
     use_go
     enter_release go
-    local docs=$PWD/docs/using skipped
+    local docs=$PWD/docs/using test pattern=
     cd net/go
     delete_excluded_files
+    for test in "${skipped[@]}"; do pattern+="${pattern:+|}^${test//\//\$/^}\$"; done
     find . -maxdepth 1 -name '*.go' ! -name '*_test.go' -delete
     find . -name '*.go' -exec sed -i "s|\"$GO_MODULE/internal/|\"released/internal/|" {} +
     go mod edit -module released -require "$GO_MODULE@v0.0.0" -replace "$GO_MODULE=$root/net/go"
@@ -75,7 +76,7 @@ suite_released-go() {
     # As in the manual. This raises the module's version of Go to that of the driver.
     go get "$GO_MODULE@v0.0.0"
     go build -o programs/ ./...
-    ANNULUS_BIN=$annulus go test -vet=off -count=1 -timeout=10m -skip "$skipped" -v . >log || { cat log && exit 1; }
+    ANNULUS_BIN=$annulus go test -vet=off -count=1 -timeout=10m -skip "$pattern" -v . >log || { cat log && exit 1; }
     if grep -B 1 -e '--- SKIP' log; then exit 1; fi
     echo "$(grep -c -e '--- PASS' log) tests passed"
 
@@ -132,14 +133,15 @@ suite_released-java() {
     junit="$(maven_jar "$JUNIT")"
     enter_release java
     local docs=$PWD/docs/using java=(java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC) recipe
-    cd net/java
-    (cd src/test/java && delete_excluded_files)
+    cd net/java/src/test/java
+    delete_excluded_files
+    cd ../../..
     # The mock servers read their frames through this helper, which calls the internal codecs.
     cp {"$root/net/java",.}/src/test/java/annulus/internal/Vectors.java
     find src/test/java -name '*.java' -exec javac -encoding UTF-8 -proc:none -cp "$junit:$jar" -d classes {} +
     ANNULUS_BIN=$annulus timeout 900 "${java[@]}" -ea -Xmx256m -cp "$junit:$jar:classes" \
         org.junit.platform.console.ConsoleLauncher execute --scan-classpath classes --fail-if-no-tests --disable-banner \
-        --disable-ansi-colors --details summary | tee log
+        --disable-ansi-colors --details summary "${skipped[@]/#/--exclude-methodname=}" | tee log
     if grep -E '[1-9][0-9]* (tests|containers) (skipped|aborted)' log; then exit 1; fi
 
     start_node

@@ -18,12 +18,10 @@ fn main() -> Result<(), Error> {
     let options = WriteOptions { ttl: Ttl::Millis(60_000), ..WriteOptions::default() };
     users.put_with(b"session:1", b"secret", &options)?;
 
-    // Conditions need a linearizable namespace. In a last-write-wins namespace, such as `default`,
-    // they can lose updates when a node pauses.
+    // A second namespace, which the first run creates.
     let bookings = match client.namespace("bookings") {
         Err(Error::NoNamespace { .. }) => {
-            let arguments = r#"{"name": "bookings", "settings": {"mode": "linearizable"}}"#;
-            client.admin("ns.create", arguments, None)?;
+            client.admin("ns.create", r#"{"name": "bookings"}"#, None)?;
             client.namespace("bookings")?
         }
         found => found?,

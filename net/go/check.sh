@@ -76,6 +76,6 @@ timeout 60 ./example | uniq | diff <(blocks text) -
 module=$(go list -m -f '{{.Dir}}' annulus.invalid/annulus)
 for licence in LICENSE-APACHE LICENSE-MIT; do cmp "$module/$licence" "$ANNULUS_SOURCE/$licence"; done
 
-eval "$(grep -E '^annulus ns create (counters|locks) ' "$ANNULUS_SOURCE/docs/using/data-modelling.md")" > /dev/null
+eval "$(grep -E '^annulus ns create (counters|locks)\b' "$ANNULUS_SOURCE/docs/using/data-modelling.md")" > /dev/null
 "$ANNULUS_SOURCE/net/go/examples/check.sh"
 echo "the Go driver has passed its checks"

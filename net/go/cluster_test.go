@@ -36,6 +36,7 @@ func TestRealNodes(t *testing.T) {
 	run("keys", testKeys)
 	run("counters, watches and locks", testCoordination)
 	run("routing", testRouting)
+	run("last write wins", testLastWriteWins)
 	run("siblings", testSiblings)
 	run("batches and scans", testBatchesAndScans)
 	run("large values", testLargeValues)
@@ -49,7 +50,7 @@ func TestRealNodes(t *testing.T) {
 	run("namespace created again", testNamespaceCreatedAgain)
 	run("TLS and users", testTLSAndUsers)
 	run("resumed scans", testResumedScans)
-	config := n.create(t, "config", "--changes", "1h")
+	config := n.create(t, "config", "--mode", "lww", "--changes", "1h")
 	must(config.Put(ctx, "k", nil))
 	copyAll(config, "")
 	survivors := startSurvivors(t, n)
@@ -85,7 +86,7 @@ func collect(entries iter.Seq2[annulus.Entry, error], name func(annulus.Entry) s
 }
 
 func testCoordination(t *testing.T, n *nodes) {
-	ns := n.create(t, "coordination", "--mode", "linearizable")
+	ns := n.create(t, "coordination")
 	next, stop := iter.Pull2(ns.Watch(ctx, "count"))
 	defer stop()
 	state := func() string {
@@ -122,7 +123,7 @@ func appendDot(current annulus.Entry) (value []byte, _ error) {
 }
 
 func testKeys(t *testing.T, n *nodes) {
-	ns := n.create(t, "keys", "--mode", "linearizable", "--ttl", "1h")
+	ns := n.create(t, "keys", "--ttl", "1h")
 	expiry := func() time.Time { return must(ns.Read(ctx, "k")).Values[0].Expires }
 	is(t, errorOf(ns.Get(ctx, "k")), annulus.ErrNotFound)
 	first := must(ns.Put(ctx, "k", []byte("a"), annulus.IfAbsent(), annulus.TTL(48*time.Hour), annulus.Durable(annulus.Quorum)))
@@ -169,6 +170,15 @@ func testRouting(t *testing.T, n *nodes) {
 	})
 }
 
+func testLastWriteWins(t *testing.T, n *nodes) {
+	ns := n.create(t, "sloppy", "--availability", "ap")
+	must(ns.Put(ctx, "k", []byte("a"), annulus.Consistency(annulus.All)))
+	is(t, errorOf(ns.Put(ctx, "other", nil, annulus.IfAbsent())), annulus.ErrRefused)
+	is(t, errorOf(ns.Update(ctx, "k", appendDot)), annulus.ErrRefused)
+	equal(t, string(must(ns.Get(ctx, "k", annulus.Consistency(annulus.One)))), "a")
+	is(t, errorOf(ns.Get(ctx, "other")), annulus.ErrNotFound)
+}
+
 func testSiblings(t *testing.T, n *nodes) {
 	ns, all := n.create(t, "carts", "--mode", "siblings"), annulus.Consistency(annulus.All)
 	for _, key := range []string{"j", "j", "k", "k"} {
@@ -200,7 +210,7 @@ func testBatchesAndScans(t *testing.T, n *nodes) {
 	equal(t, scanned, keys)
 	equal(t, len(collect(ns.Scan(ctx, annulus.Limit(700)), keyOf)), 700)
 
-	results := n.create(t, "ordered", "--mode", "linearizable").Batch(ctx, []annulus.Op{
+	results := n.create(t, "ordered").Batch(ctx, []annulus.Op{
 		annulus.PutOp("a", []byte("1")), annulus.ReadOp("a"), annulus.PutOp("", nil), annulus.PutOp("b", nil), annulus.PutOp("c", nil),
 		annulus.PutOp("a", nil, annulus.IfAbsent()), annulus.DeleteOp("a"), annulus.ReadOp("a"), annulus.ReadOp("c"),
 	})
@@ -359,7 +369,7 @@ func testCancelledReaders(t *testing.T, n *nodes) {
 }
 
 func testNamespaceCreatedAgain(t *testing.T, n *nodes) {
-	ns := n.create(t, "again")
+	ns := n.create(t, "again", "--mode", "lww")
 	must(ns.Put(ctx, "k", nil))
 	must(n.client.Admin(ctx, "ns.drop", []byte(`{"name":"again"}`)))
 	must(n.client.Admin(ctx, "ns.create", []byte(`{"name":"again","settings":{"mode":"linearizable"}}`)))
@@ -424,7 +434,7 @@ func testTLSAndUsers(t *testing.T, n *nodes) {
 
 // Every append that succeeds must be applied exactly once, although the driver resends writes.
 func testPauseAndKill(t *testing.T, n *nodes) {
-	ns := n.create(t, "counters", "--mode", "linearizable")
+	ns := n.create(t, "counters")
 	var stop atomic.Bool
 	var applied, perhaps [8]atomic.Int64
 	var callers sync.WaitGroup

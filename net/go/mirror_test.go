@@ -17,7 +17,7 @@ import (
 
 func testLockQueue(t *testing.T, n *nodes) {
 	const count = 10
-	ns := n.create(t, "queue", "--mode", "linearizable")
+	ns := n.create(t, "queue")
 	holder, order := must(ns.Lock(ctx, "k", annulus.TTL(time.Hour))), make(chan int, count)
 	var waiters sync.WaitGroup
 	for i := range count {
@@ -43,7 +43,7 @@ func testLockQueue(t *testing.T, n *nodes) {
 }
 
 func testLocksFollowTheLogin(t *testing.T, n *nodes) {
-	n.create(t, "rotated", "--mode", "linearizable")
+	n.create(t, "rotated")
 	client := n.connect(t, n.run(t, "user", "add", "holder", "--read", "rotated", "--write", "rotated"), annulus.Config{})
 	ns := must(client.Namespace(ctx, "rotated"))
 	lock := must(ns.Lock(ctx, "k", annulus.TTL(time.Hour)))
@@ -139,7 +139,7 @@ func testMirror(t *testing.T, n *nodes) {
 }
 
 func testReportedExpiry(t *testing.T, n *nodes) {
-	ns := n.create(t, "expiring", "--mode", "linearizable", "--changes", "1h")
+	ns := n.create(t, "expiring", "--changes", "1h")
 	must(ns.Put(ctx, "lasting", nil, annulus.TTL(time.Hour)))
 	version := must(ns.Put(ctx, "brief", nil, annulus.TTL(2*time.Second))).Version
 	cursor, _ := copyAll(ns, "")
@@ -162,8 +162,8 @@ type survivors struct {
 }
 
 func startSurvivors(t *testing.T, n *nodes) survivors {
-	exact := n.create(t, "exact", "--mode", "linearizable", "--changes", "1h")
-	loose := n.create(t, "loose", "--changes", "1h")
+	exact := n.create(t, "exact", "--changes", "1h")
+	loose := n.create(t, "loose", "--mode", "lww", "--changes", "1h")
 	return survivors{exact, loose, map[*annulus.Namespace]follower{exact: follow(t, exact, ""), loose: follow(t, loose, "")}}
 }
 

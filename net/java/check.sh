@@ -87,7 +87,8 @@ if [ "$mode" = check ]; then
     jar --extract --file "$out/annulus.jar" META-INF
     for licence in LICENSE-APACHE LICENSE-MIT; do cmp "META-INF/$licence" "$root/$licence"; done
     echo "== inexact conditions are logged once per namespace"
-    printf '%s\n' 'append a v' 'write b v if=absent' 'append a v ns=seats' 'put a v ns=users' |
+    for name in loose unconditional; do "$annulus" ns create "$name" --mode lww --addr "$address" >/dev/null; done
+    printf '%s\n' 'append a v ns=loose' 'write b v if=absent ns=loose' 'append a v' 'put a v ns=unconditional' |
         ANNULUS_ADDRESS=$address ANNULUS_TIMEOUT_MS=60000 \
             java "${quick[@]}" -cp "$out/annulus.jar:$out/driver-java.jar" annulus.conformance.Driver 2>&1 |
         grep -c 'are not exact' | diff - <(echo 1)

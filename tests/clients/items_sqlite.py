@@ -109,7 +109,7 @@ def read_range(rng, items, model, group):
 def run(node, seed):
     rng, model = random.Random(seed), sqlite3.connect(":memory:")
     model.execute("CREATE TABLE items (grp BLOB, item BLOB, value BLOB, PRIMARY KEY (grp, item)) WITHOUT ROWID")
-    mode = ["lww", "siblings"][seed % 2]
+    mode = ["linearizable", "lww", "siblings"][seed % 3]
     name, restart_at = f"{mode}-{seed}", rng.randrange(STEPS)
     node.client.admin("ns.create", {"name": name, "items": True, "settings": {"mode": mode}})
     for step in range(STEPS):
@@ -125,7 +125,7 @@ def run(node, seed):
     return len(expected)
 
 
-def main(program, seeds="2", first="0"):
+def main(program, seeds="3", first="0"):
     with tempfile.TemporaryDirectory() as directory:
         node = Node(program, directory)
         try:

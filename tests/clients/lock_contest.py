@@ -82,7 +82,7 @@ class Contest:
         for node in range(3):
             self.start_node(node)
         self.run("status --wait")
-        self.run("ns create locks --mode linearizable")
+        self.run("ns create locks")
 
     def run(self, command: str) -> None:
         words = [self.program, *command.split(), "--addr", self.addresses[0]]

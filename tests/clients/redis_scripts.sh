@@ -31,7 +31,7 @@ for count in 1 3; do
     timeout 120 bash -c '
         until [ "$(grep -c "^annulus ready" "$1")" = "$2" ]; do sleep 0.2; done
         # An attempt can fail and still take effect.
-        until "$0" ns list | grep -q redis-0; do "$0" ns create redis-0 --mode linearizable || sleep 0.2; done
+        until "$0" ns list | grep -q redis-0; do "$0" ns create redis-0 || sleep 0.2; done
         for key in {1..64}; do until "$0" put "warm$key" v --ns redis-0 --w all; do sleep 0.2; done; done
     ' "$annulus" "$data/ready-$count" "$count" >"$data/log" 2>&1 ||
         { echo "the cluster of $count did not become ready"; tail "$data/log"; exit 1; }

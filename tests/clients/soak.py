@@ -33,7 +33,7 @@ from lock_contest import PATIENCE, Contender, Contest, kill, paused
 
 CONNECTIONS_MAX = 100
 KEYS_PER_DRIVER = 101
-NAMESPACES = ("default", "exact")
+NAMESPACES = ("sloppy", "default")
 RESTARTED = "node 3"
 RESTORES_MAX = 6
 ROUND_PAUSE_SECONDS = 0.1
@@ -200,15 +200,15 @@ class Worker:
         values = self.contents[name]
         found = self.attempt(f"get {key} ns={name}")
         expected = f"value {values[key]}" if key in values else "absent"
-        assert name != "exact" or found in ("", expected), f"{key} is {found!r} instead of {expected!r}"
+        assert name == "sloppy" or found in ("", expected), f"{key} is {found!r} instead of {expected!r}"
         if count % 7 == 6:
             values.pop(key, None)
         else:
             values[key] = f"{count}-" * (1 + count % 50)
         line = f"put {key} {values[key]} ns={name}" if key in values else f"delete {key} ns={name}"
         self.cluster.wait_for(line, lambda: self.attempt(line))
-        others = [f"get-many {key},0-0,1-1", "load 4 8 8", "add counter 1 ns=locks", f"watch {key} 1 ns=exact",
-                  f"lock {number} ns=locks ttl=5000 wait=100", "scan ns=locks"]
+        others = [f"get-many {key},0-0,1-1 ns={name}", f"load 4 8 8 ns={name}", "add counter 1 ns=locks",
+                  f"watch {key} 1", f"lock {number} ns=locks ttl=5000 wait=100", "scan ns=locks"]
         other = others[count % len(others)]
         if self.attempt(other) and other.startswith("lock"):
             self.attempt(f"unlock {number} ns=locks")
@@ -314,7 +314,7 @@ class Soak:
 
 def soak(cluster: Cluster, seconds: float, commands: list[str]) -> None:
     cluster.start_cluster()
-    cluster.run("ns create exact --mode linearizable")
+    cluster.run("ns create sloppy --mode lww --availability ap")
     # Joins leave gaps, so the archive must be unbroken only from a backup after them.
     cluster.await_health()
     first = json.loads(cluster.wait_for("a backup", lambda: cluster.cli("backup", cluster.target, check=False)))["name"]

@@ -63,7 +63,7 @@ class Cluster:
         for node in range(3):
             self.start(node)
         # An attempt can fail and still take effect.
-        create = "ns create redis-0 --mode linearizable"
+        create = "ns create redis-0"
         eventually("the database exists", lambda: "redis-0" in self.cli("ns list") or self.cli(create))
         eventually("the cluster is healthy", lambda: self.cli("status --wait"))
         eventually("the keys are written", lambda: self.send(0, "MSET", *(it for key in KEYS for it in (key, "v"))))

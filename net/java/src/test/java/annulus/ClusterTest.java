@@ -53,8 +53,8 @@ class ClusterTest {
     static void start() throws Exception {
         nodes = new Nodes(directory);
         nodes.start();
-        for (String namespace : List.of("exact --mode linearizable", "carts --mode siblings", "chat --items",
-                "orders --changes 1h", "bulk", "again")) {
+        for (String namespace : List.of("exact", "sloppy --availability ap", "carts --mode siblings", "chat --items",
+                "orders --mode lww --changes 1h", "bulk", "again --mode lww")) {
             nodes.run("ns create " + namespace);
         }
         nodes.login = nodes.run("user add ann --admin");
@@ -70,7 +70,7 @@ class ClusterTest {
     }
 
     @Test
-    void keysSupportConditionsExpiryAndLevels() {
+    void keysSupportConditionsAndExpiry() {
         Namespace exact = client.namespace("exact");
         Key key = Key.of("seat");
         Version first = exact.put(key, bytes("Ada"), new WriteOptions().ifAbsent().ttl(Duration.ofHours(1))).version();
@@ -84,8 +84,14 @@ class ClusterTest {
         assertThrows(ConditionFailedException.class, () -> exact.delete(key, new WriteOptions().ifVersion(first)));
         assertEquals(Optional.empty(), exact.update(key, entry -> null));
         assertEquals(Optional.empty(), exact.get(key));
+    }
 
-        Namespace plain = client.namespace("default");
+    @Test
+    void lastWriteWinsSupportsLevelsAndRefusesConditions() {
+        Namespace plain = client.namespace("sloppy");
+        Key key = Key.of("seat");
+        assertThrows(RefusedException.class, () -> plain.put(key, bytes("Ada"), new WriteOptions().ifAbsent()));
+        assertThrows(RefusedException.class, () -> plain.update(key, entry -> bytes("Ada")));
         assertEquals(3, plain.withWriteLevel(Level.ALL).put(key, new byte[0]).acks());
         assertArrayEquals(new byte[0], plain.withReadLevel(Level.ONE).get(key).orElseThrow());
         plain.put(key, bytes("old"), new WriteOptions().expiresAt(Instant.EPOCH).context(plain.read(key).context()));
@@ -325,7 +331,7 @@ class ClusterTest {
         Pages scan = again.scan();
         scan.nextPage();
         nodes.run("ns drop again --yes");
-        nodes.run("ns create again --mode linearizable");
+        nodes.run("ns create again");
         again.put(key, bytes("new"), new WriteOptions().ifAbsent());
         assertRefused(Status.NO_NAMESPACE, scan::nextPage);
 

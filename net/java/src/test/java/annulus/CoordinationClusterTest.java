@@ -46,7 +46,7 @@ class CoordinationClusterTest {
     static void start() throws Exception {
         nodes = new Nodes(directory);
         nodes.start();
-        for (String namespace : List.of("exact --mode linearizable", "plain", "chat --items", "again")) {
+        for (String namespace : List.of("exact", "plain --mode lww", "chat --items", "again")) {
             nodes.run("ns create " + namespace + " --changes 1h");
         }
         client = connect();

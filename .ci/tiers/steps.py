@@ -116,7 +116,7 @@ STEPS = (
     client_suite("redis", *REDIS),
     client_suite("restart", *REDIS),
     client_suite("bucket", *crates("cluster/backup")),
-    client_suite("pages", *WHEEL, "docs/using/*.md", "docs/get-started.md"),
+    client_suite("pages", *WHEEL, "docs/using/*.md", "docs/get-started.md", "README.md"),
     Step(
         "containers",
         Lane.MAIN,

@@ -46,7 +46,8 @@ def check_page(annulus, addresses, path):
     page = Path(path).read_text(encoding="utf-8")
     blocks = list(re.finditer(r"^```(python|js)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL))
     assert blocks, f"{path} contains no examples"
-    for line in re.findall(r"^annulus (ns create .*)$", page, re.MULTILINE):
+    # A command with an address is meant for another cluster.
+    for line in re.findall(r"^annulus (ns create (?!.*--addr).*)$", page, re.MULTILINE):
         command = [annulus, *shlex.split(line, comments=True), "--addr", addresses["client"]]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     ports = {"7301": addresses["client"].split(":")[1], "6379": addresses["redis"].split(":")[1]}

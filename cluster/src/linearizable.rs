@@ -108,8 +108,10 @@ impl Head {
     }
 
     /// Whether a clock decides if there is a value.
+    #[doc(hidden)]
     #[inline]
-    fn has_ttl(&self) -> bool {
+    #[must_use]
+    pub fn has_ttl(&self) -> bool {
         self.is_put && self.expiry_ms != 0
     }
 

@@ -253,9 +253,10 @@ impl Services {
             .await
     }
 
-    async fn switch_to(&self, schema: Schema) -> Result<(), ServiceError> {
+    async fn switch_to(&self, mut schema: Schema) -> Result<(), ServiceError> {
         let _one_change_at_a_time = self.node.changing.lock().await;
         if schema.epoch() > self.node.schema().epoch() {
+            schema.note_adopted(self.runtime.wall());
             let saved = stalls::save_schema(&self.node, &self.disk, &self.runtime, &schema).await;
             if saved.is_err() && self.node.has_other_members() {
                 self.node.monitor().note_unstored_schema(schema.epoch());

@@ -2,12 +2,14 @@
 //!
 //! A script delays an attempt by sending it after the attempts and the writes that overtake it.
 
+mod expiry;
+mod truncation;
+
 use annulus_engine::model::{NamespaceId, Timestamp, Token, WallMicros};
 use annulus_net::wire::fields::{
     Condition, Level, OnceId, OperationFlags, TimestampBounds, Ttl, Version,
 };
 use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
-use annulus_net::wire::request::{Admin, Outgoing};
 use annulus_net::wire::response::ReadReply;
 use annulus_net::wire::status::Status;
 use annulus_tests::cluster::{
@@ -76,10 +78,8 @@ impl Script {
         self.cluster.send_attempt(node, Operation::Delete(delete))
     }
 
-    /// The version and the expiry time of the live value.
-    #[track_caller]
-    fn get(&mut self, node: u32) -> Option<(Version, u64)> {
-        let get = Get {
+    fn get_request(&self) -> Get<'static> {
+        Get {
             token: Token::MIN,
             namespace: self.namespace,
             key: self.key.as_bytes(),
@@ -87,8 +87,13 @@ impl Script {
             primary: Level::Default,
             max_staleness_ms: 0,
             flags: OperationFlags::default(),
-        };
-        let reply = self.cluster.send_attempt(node, Operation::Get(get));
+        }
+    }
+
+    /// The version and the expiry time of the live value.
+    #[track_caller]
+    fn get(&mut self, node: u32) -> Option<(Version, u64)> {
+        let reply = self.cluster.send_attempt(node, Operation::Get(self.get_request()));
         assert!([Status::OK, Status::NOT_FOUND].contains(&reply.status), "{}", reply.status);
         let values = ReadReply::decode(&reply.body).expect("the reply to a read").values;
         let found = values.first()?;
@@ -234,25 +239,6 @@ fn late_delete_of_an_absent_key_spares_the_next_value() {
         let next = applied(&script.put(0, WriteOptions::default()));
         assert_eq!(applied(&script.delete(0, late)), deleted);
         assert_eq!(script.get(0), Some((next, 0)));
-    }
-}
-
-#[test]
-fn write_resent_after_a_truncation_is_not_applied_again() {
-    for mut script in Script::all(REGISTERS) {
-        let first = script.new_call(Condition::Always);
-        applied(&script.put(0, first));
-        let truncate = Admin { command: "ns.truncate", json: r#"{"name":"registers"}"# };
-        assert_eq!(script.cluster.send_request(0, &Outgoing::Admin(truncate)).status, Status::OK);
-        script.cluster.drive(SECOND);
-        for node in script.nodes() {
-            for attempt in [first, hedge(first)] {
-                assert_eq!(script.put(node, attempt).status, Status::OLD_ID, "node {node}");
-            }
-        }
-        assert_eq!(script.get(0), None);
-        let next = script.new_call(Condition::IfAbsent);
-        applied(&script.put(0, next));
     }
 }
 

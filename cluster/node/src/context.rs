@@ -10,6 +10,7 @@ pub(crate) mod admission;
 mod attempts;
 pub(crate) mod done;
 pub(crate) mod earlier_writes;
+mod erasures;
 mod expiry;
 pub(crate) mod fence;
 pub(crate) mod idempotency;

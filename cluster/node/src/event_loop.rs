@@ -235,6 +235,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         };
         server.replication.begin(&server.cx);
         server.cx.offer_features();
+        server.cx.note_erasures_before_start();
         server
     }
 
@@ -362,6 +363,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             self.next_session_sweep = self.cx.now.after_nanos(SESSION_SWEEP_NANOS);
             worked |= self.connections.sweep(&self.cx, wires);
             self.redis.closed.note_sweep();
+            self.cx.forget_old_erasures();
             self.close_idle_redis(wires);
             worked |=
                 disconnect_slow_readers(&mut self.connections, &mut self.redis, &self.cx, wires);

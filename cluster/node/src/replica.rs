@@ -282,7 +282,8 @@ impl Replica {
             });
             DigestsDone::push(reply, found);
         }
-        cx.network.outbox.post_bytes(from, Lane::Foreground, reply);
+        let clock = cx.clock_for_promise().filter(|_| is_linearizable);
+        cx.network.outbox.post_promise(from, clock, |out| out.extend_from_slice(reply));
     }
 
     /// A read from disk for another node is done.

@@ -75,7 +75,7 @@ fn at_offsets(sent: WriteSet, offsets: u128) -> WriteSet {
 
 /// Whether a batch may replace `own`, this replica's latest record, which is durable. Only a [`KeyOp`] can decide that a
 /// value has expired, so a write that `reads_value` needs a `clock` by which it is live. `clock` returns `None` while the
-/// own clock is unchecked.
+/// own clock is unchecked. The replica that promises the write must then confirm that clock.
 #[inline]
 #[must_use]
 pub fn may_batch(

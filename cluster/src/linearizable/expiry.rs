@@ -11,7 +11,11 @@
 //!   clock. The replica has all writes with such ballots, so it would no longer hold the value if there were one.
 //! - All other clocks have passed the expiry time too, unless they are a whole period of the horizon behind.
 //!
-//! Invariant: a value is reported as expired only if its deletion is chosen, or it expired before the horizon.
+//! A clock alone must not keep a value either, because it may have stood still while its virtual machine was paused. The
+//! replies on which a result depends therefore carry the clocks of their replicas.
+//!
+//! Invariant: a value is reported as expired only if its deletion is chosen, or it expired before the horizon. Without a
+//! ballot, it is reported as live only if it is live by the clocks of a majority, read after the request had arrived.
 
 use annulus_engine::model::{Instant, Timestamp, WallMicros};
 
@@ -28,7 +32,8 @@ pub struct ExpiryView {
 }
 
 impl ExpiryView {
-    /// Whether [`Head::is_live`] of a chosen record may be reported without a ballot.
+    /// Whether [`Head::is_live`] of a chosen record may be reported without a ballot. `wall` is the latest clock of
+    /// the replicas that have confirmed the record.
     #[inline]
     #[must_use]
     pub fn is_decided(self, head: &Head, wall: WallMicros) -> bool {

@@ -16,13 +16,10 @@
 
 use annulus_engine::model::{RecordRef, Timestamp, WallMicros};
 
-use super::once::COPIES_US;
+use super::once::{COPIES_US, LEAD_US_MAX};
 use super::proposer::clocks::{START_LEAD_US_MAX, starts_too_early};
 use super::{Version, value};
 use crate::message::batch::offers::OfferTerms;
-
-/// How far the time in an idempotency key is usually ahead of its write's ballot at most, in microseconds.
-const USUAL_LEAD_US: u64 = 1_000_000;
 
 impl OfferTerms {
     /// Records up to `forgotten` are outside the proposer's retry window. A later base may never have been chosen, so
@@ -50,7 +47,8 @@ impl OfferTerms {
         }
     }
 
-    /// Whether a replica with this clock agrees with the start of the TTL. Otherwise two rounds compare all clocks.
+    /// Whether a replica with this clock agrees with the time at which the write starts a TTL, or finds its base live.
+    /// Otherwise two rounds compare all clocks.
     #[inline]
     #[must_use]
     pub fn agrees_with_clock(&self, wall: WallMicros) -> bool {
@@ -62,12 +60,12 @@ impl OfferTerms {
 
 /// Separates the records of a replica that may still matter to a retry from the older ones.
 ///
-/// A key remembers a write until its ballots are [`COPIES_US`] past the time in the idempotency key. If the client's clock
-/// is ahead, that time is up to `COPIES_US` after the record's own ballot. The window is twice as long while the replica
+/// A key remembers a write until its ballots are [`COPIES_US`] past the time in the idempotency key. If the proposer's
+/// clock is behind, that time is up to `COPIES_US` after the record's own ballot. The window is twice as long while the replica
 /// may have such a record.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RetryWindow {
-    /// No stored number above this is more than [`USUAL_LEAD_US`] ahead of its record's ballot.
+    /// No stored number above this is more than [`LEAD_US_MAX`] ahead of its record's ballot.
     early_number_max: u64,
 }
 
@@ -86,7 +84,7 @@ impl RetryWindow {
     /// The replica has stored the number of an idempotency key under this ballot.
     #[inline]
     pub(super) fn note_number(&mut self, number: u64, ballot: Timestamp) {
-        if number > ballot.wall().0 + USUAL_LEAD_US {
+        if number > ballot.wall().0 + LEAD_US_MAX {
             self.early_number_max = self.early_number_max.max(number);
         }
     }
@@ -95,7 +93,7 @@ impl RetryWindow {
     #[inline]
     pub(super) fn start(self, ballot: Timestamp) -> Timestamp {
         let needed = ballot.wall().0.saturating_sub(COPIES_US);
-        let lead_us = if self.early_number_max < needed { USUAL_LEAD_US } else { COPIES_US };
+        let lead_us = if self.early_number_max < needed { LEAD_US_MAX } else { COPIES_US };
         Timestamp::new(WallMicros(needed.saturating_sub(lead_us + 1)), 0)
     }
 }

@@ -11,7 +11,7 @@
 //! `number` is kept, and no unknown write below it is made. Clocks matter where a deleted key itself
 //! has been purged: that is [`KEPT_MS`] after its deletion, and they may be off by a third of it.
 
-use annulus_engine::model::Timestamp;
+use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_net::wire::fields::OnceId;
 
 use super::Version;
@@ -28,6 +28,9 @@ const RECENT_SUM_US: u64 = 3_000_000;
 /// How far the timestamp of a write may be from the time in its id, in microseconds: retries are
 /// answered for as long.
 pub const COPIES_US: u64 = 30_000_000;
+/// How far the time in an id may be ahead when its write arrives, in microseconds: twice the allowed clock offset.
+#[doc(hidden)]
+pub const LEAD_US_MAX: u64 = 1_000_000;
 /// How long a key is kept after its deletion or expiry if it remembers writes, in milliseconds.
 pub const KEPT_MS: u64 = 3 * COPIES_US / 1000;
 
@@ -170,10 +173,19 @@ pub fn is_in_time(once: OnceId, stamp: Timestamp) -> bool {
     once.number.abs_diff(stamp.wall().0) <= COPIES_US
 }
 
+/// Whether the time in the id is too far ahead for a write that arrives at `present`. If the write were made, its retry
+/// could not be told from a new write after a truncation.
+#[doc(hidden)]
+#[inline]
+#[must_use]
+pub fn is_early(once: OnceId, present: WallMicros) -> bool {
+    once.number.saturating_sub(present.0) > LEAD_US_MAX
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use annulus_engine::model::{Dot, OriginId, WallMicros};
+    use annulus_engine::model::{Dot, OriginId};
 
     /// An id of this client, first sent at this time.
     fn once(client: u64, number: u64) -> OnceId {

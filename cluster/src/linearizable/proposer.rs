@@ -89,7 +89,7 @@ struct Voter {
     is_spare: bool,
     /// Its entry in `memories` belongs to its latest reply. Otherwise its record remembers no write.
     remembers: bool,
-    /// Its clock when it promised the ballot of the latest round.
+    /// Its clock when it replied in the latest round.
     clock: Option<ClockRange>,
 }
 
@@ -202,7 +202,7 @@ pub struct KeyOp {
     answered: u8,
     expiry: ExpiryView,
     clocks: clocks::Clocks,
-    /// The time at which it last evaluated the key's record. It precedes the own clock while an expiry lacks a majority.
+    /// The time at which it last evaluated the key's record. It differs from the own clock if other clocks have decided.
     evaluated_at: WallMicros,
     chosen_at: Option<NodeId>,
     expiring: Expiring,
@@ -397,11 +397,12 @@ impl KeyOp {
             }
             (Phase::Waiting, Goal::Write(..)) => {
                 // ASK is needed if the condition seems to be false, if the write was made before, if
-                // more than a majority must have the write, or if the condition depends on an expiry.
+                // more than a majority must have the write, or if the condition depends on a TTL.
                 let is_blind = matches!(self.goal, Goal::Write(Expect::Always, _));
                 let is_usable = |kept: &&Kept| {
                     self.sizes().all(|size| self.needed <= majority(size))
-                        && (is_blind || !kept.head.is_expired(moment.wall))
+                        && (is_blind || !self.needs_clocks(&kept.head, moment.wall))
+                        && !self.has_early_key()
                         && self.goal.may_replace(Some(&kept.head), &kept.memory, moment.wall)
                 };
                 if let Some(kept) = kept.filter(is_usable) {

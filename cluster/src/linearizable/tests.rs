@@ -218,6 +218,26 @@ fn one_wrong_clock_ends_no_ttl_early() {
 }
 
 #[test]
+fn one_wrong_clock_ends_no_ttl_late() {
+    let count = |broken, error_us, new: fn(u64, Broken) -> World| {
+        (0..SEEDS / 6).fold((0, 0), |(all, late), seed| {
+            let mut world = new(seed, broken);
+            (world.has_ttls, world.wrong_clock_us) = (true, Some(error_us));
+            let (is_linearizable, world) = run_to_end(world);
+            assert!(is_linearizable || broken != Broken::Nothing, "seed {seed}, {error_us} us");
+            (all + world.ttl_uses, late + world.late_ttl_uses)
+        })
+    };
+    for new in [World::new, World::with_offers] {
+        for error_us in [-6_000, -500_000] {
+            let (all, late) = count(Broken::Nothing, error_us, new);
+            assert!(all > 100 && late == 0, "{late} of {all} with {error_us} us");
+        }
+        assert!(count(Broken::Clocks, -500_000, new).1 > 0);
+    }
+}
+
+#[test]
 fn one_wrong_clock_lengthens_a_ttl_by_at_most_a_minute() {
     let lead_ms_max = |error_us| {
         let lead_ms = |seed| {

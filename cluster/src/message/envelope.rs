@@ -12,7 +12,7 @@
 //!
 //! From format version 5, the byte 47 and the version of the sender's [basis](crate::anti_entropy::Basis) (16) may
 //! precede the message of a read. From format version 6, the byte 63 and the sender's wall time (8) precede a promise
-//! for linearizable keys.
+//! for linearizable keys, and may precede the reply to a read of them.
 
 use annulus_engine::model::WallMicros;
 

@@ -2,14 +2,15 @@
 //!
 //! Invariant checked: a value has the expiry time that its writer requested, by the clock of some node
 //! during the write. A read does not return the value if the clocks of all nodes have passed that time.
-//! One wrong clock does not excuse an early time of a linearizable value.
+//! One wrong clock excuses neither an early time of a linearizable value, nor a late read, nor a late condition on its
+//! version.
 //! That a value does not disappear earlier is checked by `register.rs`, `versions.rs` and
 //! `siblings.rs`, which accept an absence only from then on.
 
 use std::collections::BTreeMap;
 
 use super::Violation;
-use crate::history::{Call, Event, EventId, History, ValueId};
+use crate::history::{Call, Event, EventId, Expect, History, Mode, ValueId};
 
 /// Returns all violations.
 #[must_use]
@@ -44,7 +45,8 @@ pub fn check(history: &History) -> Vec<Violation> {
                 );
                 found.push(violation(event, id, what));
             }
-            let began_ms = history.earliest_wall_us(event.invoked, event.returned) / 1000;
+            let began_ms =
+                history.reached_expiry_us(event.key, event.invoked, event.returned) / 1000;
             if began_ms > seen.expiry_ms {
                 let what = format!(
                     "value {} shows {} ms after its time",
@@ -55,7 +57,28 @@ pub fn check(history: &History) -> Vec<Violation> {
             }
         }
     }
+    if history.rules.mode == Mode::Register {
+        found.extend(late_conditions(history));
+    }
     found
+}
+
+/// The writes whose condition has held for a version that had expired.
+fn late_conditions(history: &History) -> impl Iterator<Item = Violation> {
+    let expiries: BTreeMap<_, _> = history
+        .iter()
+        .filter_map(|(id, event)| {
+            let Call::Put { ttl_ms: ttl_ms @ 1.., .. } = event.call else { return None };
+            let start_us = history.latest_wall_us(event.invoked, history.stamped_by(id));
+            Some(((event.key, event.receipt()?.version), start_us.div_ceil(1000) + ttl_ms))
+        })
+        .collect();
+    history.iter().filter(|(_, event)| event.receipt().is_some()).filter_map(move |(id, event)| {
+        let Expect::Version(version) = event.call.expect() else { return None };
+        let began_ms = history.reached_expiry_us(event.key, event.invoked, event.returned) / 1000;
+        let late_ms = began_ms.checked_sub(expiries.get(&(event.key, version))? + 1)? + 1;
+        Some(violation(event, id, format!("the condition holds {late_ms} ms after the expiry")))
+    })
 }
 
 fn violation(event: &Event, id: EventId, what: String) -> Violation {

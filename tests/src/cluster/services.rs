@@ -345,10 +345,11 @@ impl NodeServices for ServicesOf {
         Box::pin(async move {
             let failed = |error: annulus_engine::Error| (Status::FAILED, error.to_string());
             let path = Path::new(namespaces::FILE_NAME);
-            let schema = Schema::decode(&bytes, path).map_err(failed)?;
+            let mut schema = Schema::decode(&bytes, path).map_err(failed)?;
             let _one_change_at_a_time = services.changing.lock().await;
             services.generations.borrow_mut().note(services.node, &schema);
             if schema.epoch() > services.shared_schema().epoch() {
+                schema.note_adopted(services.monitor.drives[0].runtime.wall());
                 save_schema(&services.monitor.drives, &schema)
                     .await
                     .map_err(|what| (Status::FAILED, what))?;

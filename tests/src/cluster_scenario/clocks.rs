@@ -7,6 +7,12 @@ use crate::calls::Target;
 use crate::cluster::REGISTERS;
 use crate::fault_plan::ScenarioEvent;
 
+/// Whether the run has so many keys that values expire unnoticed during a long pause. Otherwise their deletions are stored
+/// before the paused node resumes.
+fn has_cold_keys(seed: u64) -> bool {
+    seed % 4 == 3
+}
+
 impl ClusterScenario {
     /// A scenario in which one node starts alone with a wrong clock, pauses together with its clocks, or has them leap
     /// ahead. Often a second node is down meanwhile. With all other faults.
@@ -26,6 +32,7 @@ impl ClusterScenario {
         // Few unconditional writes, so that most values live until they expire or are renewed.
         let (keys, weights) =
             ([3, 8][rng.index(2)] * options.clients.div_ceil(8), [12, 1, 0, 3, 1]);
+        let keys = if has_cold_keys(seed) { 256 } else { keys };
         options.mix.targets.retain(|it| it.namespace != REGISTERS);
         // The floors of hedged `lww` writes keep timestamps ahead after a clock is corrected, which `as_of` then shows.
         options.mix.targets.truncate(rng.index(2) * usize::from(options.hedging_clients == 0));
@@ -52,7 +59,8 @@ impl ClusterScenario {
             // From 2 s to about an hour.
             let error_us = (2_000_000 << rng.below(12)) + rng.below(1_000_000);
             // From then on, the other nodes meet the wrong clock.
-            let contact = match rng.below(5) {
+            let is_cold = has_cold_keys(self.options.seed);
+            let contact = match if is_cold { 2 } else { rng.below(5) } {
                 0 | 1 => {
                     let contact = at + rng.between(5_200, 7_000) * MS;
                     let sign = if rng.one_in(3) { -1 } else { 1 };
@@ -66,7 +74,7 @@ impl ClusterScenario {
                     contact
                 }
                 2 | 3 => {
-                    let contact = at + rng.between(1_500, 6_000) * MS;
+                    let contact = at + rng.between(if is_cold { 4_000 } else { 1_500 }, 6_000) * MS;
                     plan.push((at, ScenarioEvent::Pause(node)));
                     plan.push((contact, ScenarioEvent::ResumeWithClocks(node)));
                     contact

@@ -10,6 +10,8 @@ use super::{History, Mark, Mode};
 
 /// How far ahead of its clock a node follows a client's floor.
 const FLOOR_AHEAD_US_MAX: u64 = 375_000;
+/// How far apart two clocks may be for the earlier one to keep a value live, while the third replica is late.
+const EXPIRY_GRACE_US: u64 = 2_000_000;
 
 /// How far the clocks of the running nodes are ahead of true time, until the next entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +56,14 @@ impl History {
     pub(crate) fn earliest_ttl_start_us(&self, key: u32, from: u64, until: u64) -> u64 {
         let behind_us = self.outvoted_error_us(key, |(lowest, _)| -lowest);
         let bound = behind_us.map_or(0, |it| self.rules.wall_us(from).saturating_sub(it));
+        self.earliest_wall_us(from, until).max(bound)
+    }
+
+    /// The latest expiry time that must count as reached in a call between these times.
+    pub(crate) fn reached_expiry_us(&self, key: u32, from: u64, until: u64) -> u64 {
+        let behind_us = self.outvoted_error_us(key, |(lowest, _)| -lowest);
+        let bound =
+            behind_us.map_or(0, |it| self.rules.wall_us(from).saturating_sub(it + EXPIRY_GRACE_US));
         self.earliest_wall_us(from, until).max(bound)
     }
 

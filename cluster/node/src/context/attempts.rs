@@ -6,12 +6,11 @@
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::linearizable::once::COPIES_US;
 use annulus_engine::disk::Disk;
+use annulus_engine::model::Timestamp;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
-use annulus_engine::model::{NamespaceId, Timestamp};
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::fields::{Condition, OnceId, TimestampBounds};
+use annulus_net::wire::fields::{Condition, TimestampBounds};
 use annulus_net::wire::hello::{
     FEATURE_COORDINATION, FEATURE_HEDGE, FEATURE_HEDGED, FEATURE_STALE_CONDITIONS,
 };
@@ -59,27 +58,6 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let is_far = |node: &NodeId| self.health().is_far(*node);
         replicas.first().filter(|_| self.network.peers.has_far).is_some_and(|first| {
             is_far(first) || 2 * replicas.iter().filter(|it| is_far(it)).count() >= replicas.len()
-        })
-    }
-
-    /// A truncation has given a namespace this ID.
-    pub(crate) fn note_new_id(&mut self, id: NamespaceId) {
-        let (moment, ids) = (self.moment(), &mut self.network.truncations.new_ids);
-        ids.retain(|(old, at)| {
-            self.schema.current_id(*old) == *old
-                && moment.now.nanos_since(at.now) < COPIES_US * 1000
-        });
-        ids.push((id, moment));
-    }
-
-    /// Whether a truncation may have erased the record that remembers another attempt of this write.
-    #[inline]
-    pub(crate) fn predates_namespace(&self, namespace: NamespaceId, once: OnceId) -> bool {
-        self.network.truncations.new_ids.iter().any(|(id, at)| {
-            *id == namespace
-                && once.number < at.wall.0
-                && self.now.nanos_since(at.now) < COPIES_US * 1000
-                && self.may_hedge()
         })
     }
 

@@ -39,7 +39,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         ExpiryView { horizon: self.expiry_horizon.time(), is_clock_unchecked }
     }
 
-    /// The clock that this replica sends with a promise.
+    /// The clock that this replica sends with a promise, and with a reply to a linearizable read.
     #[inline]
     pub(crate) fn clock_for_promise(&self) -> Option<WallMicros> {
         self.schema.has(Feature::PromiseClocks).then_some(self.wall)

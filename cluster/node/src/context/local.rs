@@ -125,7 +125,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         &self,
         operation: &'a Operation<'a>,
     ) -> Result<ResolvedOperation<'a>, Failure<'static>> {
-        Ok(ResolvedOperation::Write(match operation {
+        let write = match operation {
             Operation::Get(get) => return Ok(ResolvedOperation::Read(get)),
             Operation::Put(put) => ClientWrite {
                 token: put.token,
@@ -143,7 +143,11 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 expiry_ms: 0,
                 options: &delete.options,
             },
-        }))
+        };
+        if let Some(once) = write.options.once {
+            self.check_idempotency_key(write.namespace, once)?;
+        }
+        Ok(ResolvedOperation::Write(write))
     }
 
     /// Executes an operation that needs no other replica.

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::Moment;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
+use crate::context::erasures::Erasures;
 use crate::metadata::namespaces::{Namespace, Schema};
 
 /// One namespace's change to a new ID.
@@ -50,8 +50,8 @@ pub(crate) struct Truncations {
     pub(crate) announced_ids: BTreeSet<NamespaceId>,
     /// When a switch is decided or forgotten.
     pub(crate) due: Option<Instant>,
-    /// When this shard received each recent new ID.
-    pub(crate) new_ids: Vec<(NamespaceId, Moment)>,
+    /// The truncations and drops that idempotency keys may predate.
+    pub(crate) erasures: Erasures,
 }
 
 impl Truncations {

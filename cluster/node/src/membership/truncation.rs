@@ -68,6 +68,7 @@ pub(crate) fn follow_truncations<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     before: &Schema,
 ) {
+    cx.note_erasures_since(before);
     let old_ids = |namespace: &Namespace| {
         let old = before.current_id(cx.schema.first_id(namespace.id));
         (old < namespace.id).then_some(old..namespace.id)
@@ -83,7 +84,6 @@ pub(crate) fn follow_truncations<D: Disk, R: Runtime>(
         }
     });
     if !truncated.is_empty() {
-        truncated.iter().for_each(|ids| cx.note_new_id(ids.end));
         begin_switches(forwards, cx, truncated);
     }
     cx.store.set_dropped_namespace_ranges(cx.network.truncations.dropped_ranges(&cx.schema));
@@ -150,7 +150,7 @@ pub(crate) fn note_switch_reply<D: Disk, R: Runtime>(cx: &mut Context<D, R>, rep
 fn finish_switches<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
     let (topology, truncations) = (&cx.network.topology, &mut cx.network.truncations);
     let open = truncations.switches.iter_mut().rev().filter(|switch| switch.until.is_none());
-    let mut next = None;
+    let (mut next, mut finished) = (None, Vec::new());
     for switch in open.take(truncations.unfinished) {
         // Its decision is not due yet.
         if switch.decide_at.take_if(|at| *at <= cx.now).is_none() {
@@ -169,6 +169,7 @@ fn finish_switches<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
             switch.awaited.clear();
             (switch.nodes, switch.until) = (confirmed, Some(cx.now.after_nanos(RETIRE_NANOS)));
             truncations.unfinished -= 1;
+            finished.push(switch.old_ids.end);
         }
     }
     debug_assert_eq!(
@@ -178,6 +179,7 @@ fn finish_switches<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
     if let Some(at) = next {
         truncations.wake_at(at);
     }
+    finished.into_iter().for_each(|id| cx.note_switched(id));
 }
 
 /// Ends the switches that are due, and forgets old ones.

@@ -126,6 +126,7 @@ pub struct Schema {
     users: Vec<User>,
     /// The newest first. None in a cluster that was not finalized since its members are older than secrets.
     secrets: Vec<ClusterSecret>,
+    adopted_at: file::AdoptionTime,
 }
 
 impl Schema {
@@ -164,6 +165,7 @@ impl Schema {
             origin,
             users,
             secrets,
+            adopted_at: file::AdoptionTime::default(),
         }
     }
 

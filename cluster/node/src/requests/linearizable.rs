@@ -295,7 +295,7 @@ impl Paxos {
         }
     }
 
-    /// Passes on the clock of a replica, before its promise.
+    /// Passes on the clock of a replica, before its reply.
     #[inline]
     pub(crate) fn note_clock<D: Disk, R: Runtime>(
         &mut self,
@@ -304,7 +304,7 @@ impl Paxos {
         id: u64,
         ballot: Timestamp,
     ) {
-        if ballot == Timestamp::ZERO {
+        if ballot == Timestamp::ZERO && sender.clock.is_none() {
             return;
         }
         let clock = cx.clock_of_promise(sender.clock);

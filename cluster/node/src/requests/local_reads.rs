@@ -48,6 +48,8 @@ pub(crate) struct LocalReads {
     pub(super) basis: Option<Basis>,
     /// If the caller sets it, a follower continues whose TTL it leaves to a ballot.
     pub(super) expiry: Option<ExpiryView>,
+    /// With `expiry`: the clock of the replica that has replied.
+    pub(super) peer_wall: WallMicros,
     pub(crate) namespace: NamespaceId,
     /// The topology generation.
     pub(crate) epoch: u32,
@@ -260,7 +262,8 @@ impl LocalReads {
             basis::has_same(cx, tracking, it, from, own.token, own.kind.map(|_| own.version.1))
         };
         let is_decided = |expiry: ExpiryView| {
-            self.record(own).is_none_or(|it| expiry.is_decided(&Head::of(&it), cx.wall))
+            let time = cx.wall.max(self.peer_wall);
+            self.record(own).is_none_or(|it| expiry.is_decided(&Head::of(&it), time))
         };
         let is_same = theirs.digest == own.digest
             || (theirs.digest == NOTHING_NEW && self.basis.is_some_and(has_same));

@@ -1,8 +1,9 @@
-//! Compares the clocks that replicas report with their promises, so that one wrong clock cannot shorten a TTL.
+//! Compares the clocks that replicas report with their promises, so that one wrong clock can neither shorten a TTL nor
+//! keep an expired value live.
 //!
 //! A TTL starts at a time that the clocks of a majority have not passed, and ends when those of a majority have reached
-//! its expiry time. Each majority includes a correct clock. Both decisions precede the proposal, because a record in
-//! the own log can be chosen later even if all other replicas refuse it.
+//! its expiry time. A value is live while those of a majority have not. Each majority includes a correct clock. All
+//! decisions precede the proposal, because a record in the own log can be chosen later even if all other replicas refuse it.
 //!
 //! Invariant: the clocks that decide were read after the operation had begun. No earlier reading can replace them,
 //! because a node does not notice a pause during which its clocks stand still.
@@ -13,6 +14,7 @@ use annulus_engine::model::{Instant, Timestamp, WallMicros};
 use super::{Expect, Goal, KeyOp, Phase, Step, Vote, Voter};
 use crate::clock::Moment;
 use crate::linearizable::Head;
+use crate::linearizable::once::is_early;
 use crate::member::{NodeId, majority};
 
 /// How long a round waits for further promises if the clocks of the first ones disagree, in nanoseconds.
@@ -21,9 +23,11 @@ const CLOCKS_WAIT_NANOS: u64 = 100_000_000;
 const CLOCKS_WAIT_NANOS_MAX: u64 = 400_000_000;
 /// One clock lengthens a TTL by at most this much, in microseconds. Beyond it, the TTL does not start.
 pub const START_LEAD_US_MAX: u64 = 60_000_000;
-/// A proposer treats a value as live for at most this long after its own clock has reached the expiry time, in
-/// microseconds. It is far shorter than the period of the horizon, also in the model, whose times are much shorter.
+/// If no majority agrees on an expiry, the value is live while the clocks differ by at most this many microseconds. That is
+/// far shorter than the period of the horizon, also in the model, whose times are much shorter.
 const GRACE_US: u64 = if cfg!(test) { 2_000 } else { 4 * CLOCK_OFFSET_MAX_US };
+/// Up to this difference no clock is wrong, so the round waits for no further one.
+const USUAL_SPREAD_US: u64 = GRACE_US / 4;
 /// A TTL keeps its start unless the clocks of the replicas are further ahead than this, in microseconds.
 const START_TOLERANCE_US: u64 = if cfg!(test) { 0 } else { CLOCK_OFFSET_MAX_US / 2 };
 
@@ -78,6 +82,10 @@ pub(super) struct Clocks {
     /// Until then, the current round waits for more promises.
     awaited_until: Option<Instant>,
     ttl_start: Option<WallMicros>,
+    /// The clocks of a majority had not passed this time in the current round; zero if none was reported.
+    latest: WallMicros,
+    /// The idempotency key was [early](is_early) when the write arrived at this time, and no replica has disagreed yet.
+    early_since: Option<Instant>,
     /// The clocks of a majority disagree too much on whether the value has expired.
     is_expiry_open: bool,
 }
@@ -100,14 +108,31 @@ impl KeyOp {
         self.clocks.usage = usage;
     }
 
-    /// To be called before a promise is passed on. A replica that reports no clock is assumed to have that of this node.
+    /// Declares that the idempotency key is [early](is_early) for this node, whose clock may be behind. The write is then
+    /// made only if another clock disagrees. To be called before the operation begins.
+    pub fn set_early_key(&mut self, now: Instant) {
+        self.clocks.early_since = Some(now);
+    }
+
+    /// To be called before a reply is passed on. A replica that reports no clock is assumed to have that of this node.
     #[inline]
     pub fn note_clock(&mut self, from: NodeId, ballot: Timestamp, clock: ClockRange) {
         if self.ballot() == Some(ballot)
             && let Some(voter) = self.voters.iter_mut().find(|it| it.node == from)
         {
             voter.clock.get_or_insert(clock);
+            if ballot == Timestamp::ZERO {
+                self.clocks.latest = self.clocks.latest.max(clock.latest);
+            }
         }
+    }
+
+    /// A value that is live at this time is live for the operations that had arrived when the round sent its ASK. `wall` is
+    /// the own clock.
+    #[inline]
+    #[must_use]
+    pub fn latest_time(&self, wall: WallMicros) -> WallMicros {
+        wall.max(self.clocks.latest)
     }
 
     /// During [`Step::ProposeOwn`]: the time from which on a new TTL may run, if the round knows it. It applies to the
@@ -124,7 +149,7 @@ impl KeyOp {
     #[must_use]
     pub fn base_time(&self, wall: WallMicros) -> Option<WallMicros> {
         match self.kept {
-            Some((_, head)) => (!head.is_expired(wall)).then_some(wall),
+            Some((_, head)) => (!self.needs_clocks(&head, wall)).then_some(wall),
             None => (!self.clocks.is_expiry_open).then_some(self.evaluated_at),
         }
     }
@@ -148,6 +173,29 @@ impl KeyOp {
 }
 
 impl KeyOp {
+    /// Whether only a round with ASK can tell if there is a value. A single replica has no clock to compare.
+    #[inline]
+    pub(super) fn needs_clocks(&self, head: &Head, wall: WallMicros) -> bool {
+        head.has_ttl() && (self.voters.len() > 1 || head.is_expired(wall))
+    }
+
+    /// Whether the write needs the clocks of a round of its own for its idempotency key.
+    #[inline]
+    pub(super) fn has_early_key(&self) -> bool {
+        self.clocks.early_since.is_some()
+    }
+
+    /// A majority has promised. Returns whether the idempotency key was in time by some clock when the write arrived.
+    pub(super) fn admit_key(&mut self, moment: Moment, ballot: Timestamp) -> bool {
+        let Some((since, once)) = self.clocks.early_since.zip(self.goal.once()) else {
+            return true;
+        };
+        let clocks = self.voters.iter().filter_map(|it| it.clock).map(|it| it.earliest);
+        let latest = clocks.fold(ballot.wall(), WallMicros::max);
+        let arrival = WallMicros(latest.0.saturating_sub(moment.now.nanos_since(since) / 1000));
+        self.clocks.early_since.take_if(|_| !is_early(once, arrival)).is_some()
+    }
+
     /// A majority has promised. `head` is the greatest record, if its TTL matters.
     pub(super) fn compare_clocks(&mut self, moment: Moment, head: Option<&Head>) -> Verdict {
         if head.is_some() && self.expiry.is_clock_unchecked {
@@ -155,15 +203,27 @@ impl KeyOp {
         }
         let ClockUse { starts_ttl, is_derived } = self.clocks.usage;
         let (own, range) = (moment.wall, self.clocks_of_majority(moment.wall));
-        let time = head.map_or(Some(own), |head| self.evaluation_time(head, own, range.earliest));
+        // An unbounded clock is only the dissent of a probe.
+        let latest =
+            if range.latest == ClockRange::UNBOUNDED { own } else { range.latest.max(own) };
+        let spread_us = latest.0.saturating_sub(range.earliest.0);
+        let reached = range.earliest.max(self.expiry.horizon);
+        let is_contested = head.is_some_and(|it| it.is_live(reached) && !it.is_live(latest));
+        let time = match head {
+            // If a clock is much further, its replica may have reported the expiry by its horizon.
+            _ if is_contested => (spread_us <= GRACE_US).then_some(range.earliest),
+            Some(head) if !head.is_live(reached) => Some(reached.max(own)),
+            _ => Some(own),
+        };
         let is_behind = range.latest.0.saturating_sub(own.0) > CLOCK_OFFSET_MAX_US;
         let is_blind = matches!(self.goal, Goal::Write(Expect::Always, _)) && !is_derived;
         let lacks_time = time.is_none() && !is_blind;
+        let disputes_end = is_contested && !is_blind && spread_us > USUAL_SPREAD_US;
         // Without a lower bound, only a probe has disagreed, and its clock may be one that its own node distrusts.
         let is_far_ahead =
             range.earliest.0 > 0 && own.0.saturating_sub(range.earliest.0) > START_LEAD_US_MAX;
         let disputes_start = starts_ttl && (is_behind || is_far_ahead);
-        if (lacks_time || disputes_start) && self.await_clocks(moment.now) {
+        if (disputes_end || disputes_start) && self.await_clocks(moment.now) {
             return Verdict::Wait;
         }
         let is_bounded = range.latest.0.saturating_sub(own.0) <= START_LEAD_US_MAX
@@ -174,34 +234,20 @@ impl KeyOp {
         }
         // A clock that is far ahead lengthens a TTL only if no further replica outvotes it.
         self.clocks.ttl_start = (is_bounded && (starts_ttl || !is_behind)).then_some(range.latest);
-        self.clocks.is_expiry_open = time.is_none();
+        (self.clocks.latest, self.clocks.is_expiry_open) = (latest, time.is_none());
         Verdict::At(time.unwrap_or_default())
     }
 
     /// Begins a round.
     pub(super) fn forget_clocks(&mut self) {
-        let Clocks { usage, is_disputed, .. } = self.clocks;
-        self.clocks = Clocks { usage, is_disputed, ..Clocks::default() };
+        let Clocks { usage, is_disputed, early_since, .. } = self.clocks;
+        self.clocks = Clocks { usage, is_disputed, early_since, ..Clocks::default() };
     }
 
     /// Whether the round's patience is that of [`Verdict::Wait`].
     pub(super) fn awaits_clocks(&self) -> bool {
         self.clocks.awaited_until.is_some()
             && self.have_majority(|vote| matches!(vote, Vote::Replied(_)))
-    }
-
-    /// A time at which the value is live, unless a majority agrees with the own clock that it has expired.
-    fn evaluation_time(
-        &self,
-        head: &Head,
-        own: WallMicros,
-        earliest: WallMicros,
-    ) -> Option<WallMicros> {
-        if head.is_live(own) || !head.is_live(earliest.max(self.expiry.horizon)) {
-            return Some(own);
-        }
-        // If the own clock is much further, another replica may have reported the expiry by its horizon.
-        (own.0.saturating_sub(earliest.0) <= GRACE_US).then_some(earliest)
     }
 
     /// Returns whether the round waits for a replica that may still promise.

@@ -46,7 +46,8 @@ impl KeyOp {
             && self.is_chosen(accepted, moment.wall)
             && self.is_new_enough(accepted)
         {
-            if !self.is_expiry_decided(accepted, moment.wall) {
+            let time = self.latest_time(moment.wall);
+            if !self.is_expiry_decided(accepted, time) {
                 return if self.expiry.is_clock_unchecked {
                     self.postpone(out)
                 } else {
@@ -64,7 +65,7 @@ impl KeyOp {
                 if !is_here && (own.is_some() || matches!(self.goal, Goal::Mend(_))) {
                     out.push(Step::Learn(from));
                 }
-                return self.end_as(moment.wall, from, agreed, out);
+                return self.end_as(time, from, agreed, out);
             }
         }
         if self.has_useless_replies() {
@@ -159,6 +160,9 @@ impl KeyOp {
     /// A majority, this replica among it, has promised the ballot.
     fn promised(&mut self, moment: Moment, version: Version, want: Want, out: &mut Vec<Step>) {
         let Some((from, &accepted, agreed)) = self.greatest(moment.wall) else { return };
+        if !self.admit_key(moment, version.0) {
+            return self.forget(out);
+        }
         let with_ttl = self.head_with_ttl(&accepted);
         let verdict = self.compare_clocks(moment, with_ttl);
         self.clocks.is_disputed = !matches!(verdict, Verdict::At(_));

@@ -39,7 +39,10 @@ impl KeyOp {
     #[inline]
     #[must_use]
     pub fn may_share(&self) -> bool {
-        matches!(self.goal, Goal::Write(..)) && self.needed == 0 && self.sent.is_none()
+        matches!(self.goal, Goal::Write(..))
+            && self.needed == 0
+            && self.sent.is_none()
+            && !self.has_early_key()
     }
 
     /// Whether it may also replace this state of the key under this ballot.
@@ -72,7 +75,8 @@ impl KeyOp {
         }
     }
 
-    /// The result if this record is chosen and was current after the operation began, unless that needs a ballot.
+    /// The result if this record is chosen and was current after the operation began, unless that needs a ballot. If the
+    /// record has a TTL, `wall` must be the [latest time](KeyOp::latest_time) of a round that began after the operation.
     #[must_use]
     pub fn conclusion(
         &self,
@@ -188,7 +192,9 @@ impl KeyOp {
             Some((from, &accepted, agreed)) if self.is_chosen(&accepted, moment.wall) => {
                 self.take_state_of(from, accepted.head);
                 let answers = u8::try_from(agreed).unwrap_or(u8::MAX);
-                match self.conclusion(accepted.head.as_ref(), &self.memory, answers, moment.wall) {
+                let has_ttl = accepted.head.is_some_and(|it| it.has_ttl());
+                let time = if has_ttl { self.latest_time(moment.wall) } else { moment.wall };
+                match self.conclusion(accepted.head.as_ref(), &self.memory, answers, time) {
                     Some(ended) => self.end(ended, out),
                     None => self.draw_ballot(out),
                 }

@@ -30,6 +30,8 @@ const NS: NamespaceId = NamespaceId(0);
 const PROMISED_US: u64 = 8_000;
 /// More microseconds than a ballot can be ahead of any clock.
 const HORIZON_US: u64 = PROMISED_US + 3_000;
+/// For how many microseconds a value may outlive its TTL if one clock is behind and another replica is late.
+const GRACE_US: u64 = 2_000;
 
 /// A rule that is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -211,6 +213,11 @@ pub(super) struct World {
     /// Proposals that have started or ended a TTL, and those among them that were early by true time.
     pub(super) ttl_proposals: u64,
     pub(super) early_ttl_proposals: u64,
+    /// Results that depend on a live value with a TTL, and those among them whose call began after [`GRACE_US`].
+    pub(super) ttl_uses: u64,
+    pub(super) late_ttl_uses: u64,
+    /// The expiry time of each version, in milliseconds.
+    expiries: BTreeMap<Version, u64>,
     /// The most by which the start of a TTL was ahead of true time.
     pub(super) ttl_lead_ms_max: u64,
     /// All replicas have all writes up to this timestamp.
@@ -257,6 +264,9 @@ impl World {
             wrong_clock_us: None,
             ttl_proposals: 0,
             early_ttl_proposals: 0,
+            ttl_uses: 0,
+            late_ttl_uses: 0,
+            expiries: BTreeMap::new(),
             ttl_lead_ms_max: 0,
             complete: 0,
             copies: Vec::new(),

@@ -31,7 +31,7 @@ pub struct OfferTerms {
     pub base: (Timestamp, Dot),
     /// The write depends on no earlier value, and its record remembers no earlier write.
     pub is_blind: bool,
-    /// When the write's TTL starts by the proposer's clock, if the write starts one.
+    /// The proposer's clock, if the write starts a TTL or depends on a value with a TTL.
     pub ttl_start: Option<WallMicros>,
 }
 

@@ -133,7 +133,7 @@ impl Replication {
                         self.quorums.digests_done(cx, &self.replica, from.node, reply, clients)
                     }
                     WriteId::Linearizable(_) => {
-                        self.paxos.digests_done(cx, &self.replica, from.node, reply, clients);
+                        self.paxos.digests_done(cx, &self.replica, sender, reply, clients);
                     }
                 },
             },

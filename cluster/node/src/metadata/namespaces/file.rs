@@ -31,7 +31,10 @@
 //! second 8, bytes per second 8, stored bytes 8. From format 8, the number of change feeds 2, and for each by
 //! ascending id: current id 4, the feed (`feed.rs`). Each forced removal: node id 4. From format 10, the settings
 //! of `topology.rs`. From format 11, the losses (`losses.rs`). The topology: `cluster/src/map/file.rs`.
-//! The users: `users.rs`. The secrets, the newest first. Then zeros up to the device's alignment.
+//! The users: `users.rs`. The secrets, the newest first.
+//!
+//! On a disk, the body may be followed by the time at which this node adopted the schema (8), and by the complement of that
+//! time (8). Other nodes are not sent these. Then zeros up to the device's alignment.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -41,7 +44,7 @@ use annulus_cluster::rebalance::ClusterMap;
 use annulus_engine::checksum;
 use annulus_engine::disk::Disk;
 use annulus_engine::error::{Error, Result};
-use annulus_engine::model::NamespaceId;
+use annulus_engine::model::{NamespaceId, WallMicros};
 use annulus_net::wire::codec::Reader;
 
 use crate::durable::{read_from, replace_on};
@@ -101,8 +104,42 @@ const SALT: u64 = u64::from_le_bytes(MAGIC);
 // A body's length fits its field, and the whole file one read of a few MiB.
 const _: () = assert!(BODY_SIZE_MAX + HEADER_SIZE < 4 << 20);
 
+/// When this node adopted a schema, if that is known. It is local, so schemas that differ only in it are equal.
+#[derive(Clone, Copy, Debug, Default, Eq)]
+pub(super) struct AdoptionTime(Option<WallMicros>);
+
+impl PartialEq for AdoptionTime {
+    fn eq(&self, _: &AdoptionTime) -> bool {
+        true
+    }
+}
+
+impl AdoptionTime {
+    /// `rest` follows the body.
+    fn decode(rest: &[u8]) -> AdoptionTime {
+        let mut reader = Reader::new(rest);
+        let both = reader.u64().ok().zip(reader.u64().ok());
+        AdoptionTime(both.filter(|(time, check)| *time == !check).map(|it| WallMicros(it.0)))
+    }
+
+    fn encode(self, out: &mut Vec<u8>) {
+        out.extend(self.0.iter().flat_map(|it| [it.0, !it.0]).flat_map(u64::to_le_bytes));
+    }
+}
+
 impl Schema {
-    /// The content of the file, without padding.
+    /// Records that this node adopts the schema now. Call it before [`Schema::save`].
+    #[doc(hidden)]
+    pub fn note_adopted(&mut self, wall: WallMicros) {
+        self.adopted_at = AdoptionTime(Some(wall));
+    }
+
+    /// When this node adopted the schema, if that is known.
+    pub(crate) fn adopted_at(&self) -> Option<WallMicros> {
+        self.adopted_at.0
+    }
+
+    /// The header and the body of the file.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut body = Vec::with_capacity(self.namespaces.len() * 64);
@@ -203,7 +240,7 @@ impl Schema {
         bytes
     }
 
-    /// Decodes the file; bytes after the body are ignored.
+    /// Decodes the file; invalid bytes after the body are ignored.
     ///
     /// # Errors
     /// `Corrupt` with the first rule broken, `Mismatch` for a newer format.
@@ -334,6 +371,7 @@ impl Schema {
             origin,
             users,
             secrets,
+            adopted_at: AdoptionTime::decode(&bytes[HEADER_SIZE + body_len..]),
         };
         if !schema.id_ranges.are_valid(&schema.namespaces, next_id) {
             return Err(corrupt(51, "the id ranges do not match the namespaces"));
@@ -373,7 +411,9 @@ impl Schema {
     /// # Errors
     /// `Io` and `Full`; the directory then has the old schema, or the new one, perhaps not durable.
     pub async fn save<D: Disk>(&self, disk: &D, dir: &Path) -> Result<()> {
-        replace_on(disk, dir, FILE_NAME, &self.encode()).await
+        let mut bytes = self.encode();
+        self.adopted_at.encode(&mut bytes);
+        replace_on(disk, dir, FILE_NAME, &bytes).await
     }
 }
 

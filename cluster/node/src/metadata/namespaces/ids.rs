@@ -16,7 +16,7 @@ use std::ops::Range;
 
 use annulus_engine::model::NamespaceId;
 
-use crate::metadata::namespaces::{ID_STEP, Namespace, Refusal};
+use crate::metadata::namespaces::{ID_STEP, Namespace, Refusal, Schema};
 
 /// Most ranges of one namespace. There are 2^28 IDs: 28 ranges can double its share, and 28 can halve the rest.
 pub(super) const ID_RANGES_MAX: usize = 64;
@@ -123,6 +123,25 @@ impl IdRanges {
     }
 }
 
+impl Schema {
+    /// The [serial](NamespaceId::serial) from which on no ID is used.
+    pub(crate) fn next_serial(&self) -> u32 {
+        self.next_id
+    }
+
+    /// Whether a dropped namespace has had an ID with one of these serials. The range starts at a multiple of [`ID_STEP`].
+    pub(crate) fn has_dropped(&self, serials: Range<u32>) -> bool {
+        let step_of = |id: u32| NamespaceId(id).serial() / ID_STEP;
+        let steps = serials.start / ID_STEP..serials.end / ID_STEP;
+        let untruncated = self.namespaces.iter().filter(|it| self.id_ranges.owner(it.id).is_none());
+        let owned = untruncated
+            .map(|it| step_of(it.id.0)..step_of(it.id.0) + 1)
+            .chain(self.id_ranges.0.iter().map(|it| step_of(it.start)..step_of(it.end)));
+        let overlap = |it: Range<u32>| (it.start.max(steps.start)..it.end.min(steps.end)).len();
+        owned.map(overlap).sum::<usize>() < steps.len()
+    }
+}
+
 /// Takes up to `count` unused IDs: at most half of those that are left, and at least one. None of them has the
 /// items bit.
 pub(super) fn take_ids(next_id: &mut u32, count: u32) -> Result<Range<u32>, Refusal> {
@@ -156,7 +175,7 @@ mod tests {
 
     use super::*;
     use crate::metadata::compression::Compression;
-    use crate::metadata::namespaces::{Mode, Schema, Settings};
+    use crate::metadata::namespaces::{Mode, Settings};
     use crate::metadata::users::{Rights, SecretHash, StoredSecret, right};
 
     /// `default`, a linearizable `locks` in another placement group, and a user who may read it.

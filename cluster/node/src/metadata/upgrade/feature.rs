@@ -132,4 +132,6 @@ features! {
     ExactConditions = 7,
     /// A truncation may change the mode of a namespace.
     Conversions = 7,
+    /// The listings of linearizable keys carry the clock of their replica.
+    ListingClocks = 7,
 }

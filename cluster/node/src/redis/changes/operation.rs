@@ -4,7 +4,7 @@
 
 use annulus_cluster::linearizable::value::HEAD_SIZE_MAX;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::limits::VALUE_SIZE_CEILING;
+use annulus_engine::model::limits::{CLOCK_OFFSET_MAX_US, VALUE_SIZE_CEILING};
 use annulus_engine::model::{NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{Condition, Level, OnceId, OperationFlags};
@@ -104,7 +104,10 @@ pub(crate) fn idempotency_key<D: Disk, R: Runtime>(
         return None;
     }
     let time = cx.store.clock_last().wall().max(cx.wall);
-    Some(cx.network.idempotency_keys.next(writer, time))
+    let once = cx.network.idempotency_keys.next(writer, time);
+    // Directly after a flush, every key is refused. The proposer may refuse them for a little longer than this shard.
+    let earlier = OnceId { number: once.number.saturating_sub(2 * CLOCK_OFFSET_MAX_US), ..once };
+    (!cx.predates_namespace(namespace, earlier)).then_some(once)
 }
 
 /// Whether the conditions of writes are exact in this namespace.

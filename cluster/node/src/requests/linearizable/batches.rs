@@ -13,7 +13,6 @@
 
 use std::collections::VecDeque;
 
-use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::linearizable::Goal;
 use annulus_cluster::linearizable::expiry::ExpiryView;
@@ -27,6 +26,7 @@ use annulus_net::wire::operation::Get;
 
 use crate::context::responder::Responder;
 use crate::context::{Context, TASKS_MAX};
+use crate::delivery::answer::Sender;
 use crate::delivery::reply::Target;
 use crate::metadata::upgrade::Feature;
 use crate::replica::{Replica, basis, voting};
@@ -264,10 +264,11 @@ impl Paxos {
         &mut self,
         cx: &mut Context<D, R>,
         replica: &Replica,
-        from: NodeId,
+        sender: Sender,
         reply: &DigestsDone<'_>,
         clients: &mut impl Responder,
     ) {
+        let from = sender.from.node;
         let is_answered = |Batch { leader, followers, .. }: &Batch| {
             (leader.id, leader.to.node) == (reply.id, from) && followers.awaits(from, reply)
         };
@@ -275,6 +276,7 @@ impl Paxos {
         let batch = sent.iter().position(is_answered).and_then(|at| sent.remove(at));
         let Some(Batch { mut followers, .. }) = batch else { return };
         self.batches.followers -= followers.len();
+        followers.peer_wall = cx.clock_of_promise(sender.clock).latest;
         followers.compare(
             cx,
             &replica.tracking,

@@ -196,6 +196,9 @@ impl Paxos {
         operation.machine.set_expiry(expiry);
         let starts_ttl = begun.write.is_some_and(|it| it.expiry.ttl_ms > 0);
         operation.machine.set_clock_use(ClockUse { starts_ttl, is_derived: derived.is_some() });
+        if matches!(goal, Goal::Write(_, Some(once)) if cx.is_key_early(once)) {
+            operation.machine.set_early_key(now);
+        }
         operation.machine.set_repeated(flags.has(OperationFlags::REPEATED));
         let replicas = topology.replicas(partition);
         operation
@@ -266,11 +269,6 @@ pub(super) fn goal_of<'a, D: Disk, R: Runtime>(
         Condition::Absent => Expect::Absent,
         Condition::Version(timestamp, dot) => Expect::Version((timestamp, dot)),
     };
-    if write.options.once.is_some_and(|once| cx.predates_namespace(write.namespace, once)) {
-        let what =
-            "the idempotency key is from before a truncation, so this attempt was not applied";
-        return Err(Failure::new(Status::OLD_ID, what));
-    }
     let goal = Goal::Write(expect, write.options.once);
     let ttl_ms = match request {
         Request::Put(Put { ttl: Ttl::At(_), .. }) => 0,

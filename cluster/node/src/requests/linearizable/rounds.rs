@@ -8,15 +8,15 @@
 //! Every write gets its own version. The last one has that of the record. The others have timestamps that were reserved
 //! just below the ballot, and dots that no record has.
 //!
-//! Invariant: a round answers only operations that had arrived when it sent its last ASK or ACCEPT. A write is overtaken
-//! only while its condition is false.
+//! Invariant: a round answers only operations that had arrived when it sent its last ASK or ACCEPT, and only the
+//! ASK counts if the result depends on a TTL. A write is overtaken only while its condition is false.
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Moment;
 use annulus_cluster::linearizable::once::{CLIENTS_MAX, PROPOSED_SUMS_MAX, is_in_time};
-use annulus_cluster::linearizable::{Ended, Goal, Head, Version};
+use annulus_cluster::linearizable::{Ended, Expect, Goal, Head, Version};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Dot, OriginId, Timestamp, Value};
+use annulus_engine::model::{Dot, OriginId, Timestamp, Value, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::OnceId;
 use smallvec::SmallVec;
@@ -56,6 +56,20 @@ impl Operation {
     /// Keys whose key tokens collide share a queue. A trace describes a round of its own.
     fn may_be_served_by(&self, first: &Operation) -> bool {
         self.trace.is_none() && (self.namespace, self.key()) == (first.namespace, first.key())
+    }
+
+    /// The time at which its round evaluates this record for the queued operation `id`. `None` if that needs later clocks,
+    /// because this node may have been paused between the replies and the arrival of that operation.
+    fn time_for<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        head: Option<&Head>,
+        id: u64,
+    ) -> Option<WallMicros> {
+        if !head.is_some_and(Head::has_ttl) || cx.network.topology.is_alone() {
+            return Some(cx.wall);
+        }
+        (id <= self.asked_up_to).then(|| self.machine.latest_time(cx.wall))
     }
 
     /// The proposal that has applied the write as this version, if it was shared or has a sum.
@@ -162,6 +176,12 @@ impl Paxos {
             }
             let (first, rider) = (&self.operations[slot], &self.operations[next]);
             let Goal::Write(expect, once) = rider.machine.goal() else { continue };
+            let reads_value = expect != Expect::Always || rider.derived.is_some();
+            if reads_value
+                && first.time_for(cx, Some(&head), rider.id).is_none_or(|it| head.is_expired(it))
+            {
+                break;
+            }
             let is_served = rider.may_be_served_by(first);
             if is_served && !expect.holds(Some(&head), cx.wall) {
                 continue;
@@ -326,7 +346,8 @@ impl Paxos {
             return;
         }
         let (record, has_value) = first.chosen_record(from).expect("it was read before");
-        let (head, record, wall) = (self.contents.accepted.head.as_ref(), record.as_ref(), cx.wall);
+        let (head, record) = (self.contents.accepted.head.as_ref(), record.as_ref());
+        let Some(wall) = first.time_for(cx, head, operation.id) else { return };
         if let (Some(Derived::Add(_)), Some(record), true) = (operation.derived, record, has_value)
             && !with_client_record(record, |it| {
                 operation.derive(cx, head, it.value, wall, &mut self.bytes, clients)

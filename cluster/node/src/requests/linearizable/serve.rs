@@ -83,7 +83,7 @@ enum FollowUp {
 #[derive(Clone, Copy)]
 struct ReplyTime {
     moment: Moment,
-    /// What it sends with a promise.
+    /// What it sends with a promise, and with a reply that may confirm a value with a TTL.
     clock: Option<WallMicros>,
 }
 
@@ -362,9 +362,10 @@ impl Paxos {
             true => KeyResult::NOTHING_NEW,
             false => KeyResult::Shown { purged, want, record },
         };
+        let may_have_ttl = query.has_nothing_new || record.is_some_and(|it| it.expiry_ms != 0);
         let (reply, clock) = (
             PeerMessage::KeySaid { id, ballot, result },
-            clock.filter(|_| ballot > Timestamp::ZERO),
+            clock.filter(|_| ballot > Timestamp::ZERO || may_have_ttl),
         );
         network.outbox.post_promise(from, clock, |out| reply.encode(out));
         Ok(FollowUp::None)

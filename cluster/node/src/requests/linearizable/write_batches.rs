@@ -73,7 +73,7 @@ struct FollowingWrite {
     add: Option<Increment>,
     kind: Kind,
     expiry_ms: u64,
-    /// Set with the record, if that starts a TTL.
+    /// Set with the record, if that starts a TTL or depends on a value with a TTL: the own clock that has decided.
     ttl_start: Option<WallMicros>,
     /// In the batch's `bytes`. The stored value begins at `header`, and ends with the client's value or the sum.
     key: Range<usize>,
@@ -118,6 +118,10 @@ struct Batch {
     bytes: Vec<u8>,
     /// The writes that start a TTL, and the earliest of those starts.
     new_ttls: Option<(WriteSet, WallMicros)>,
+    /// The writes that depend on a value with a TTL, and the earliest of those expiry times, in milliseconds.
+    live_ttls: Option<(WriteSet, u64)>,
+    /// The latest clock of a promise.
+    latest_clock: WallMicros,
 }
 
 impl Batch {
@@ -125,6 +129,17 @@ impl Batch {
     #[inline]
     fn note_clock(&mut self, clock: ClockRange) {
         if let Some((writes, _)) = self.new_ttls.filter(|it| starts_too_early(it.1, clock.latest)) {
+            self.proposer.withdraw(writes);
+        }
+        self.latest_clock = self.latest_clock.max(clock.latest);
+        self.withdraw_expired();
+    }
+
+    /// Only an operation can decide on a value that has expired by the clock of a promise.
+    #[inline]
+    fn withdraw_expired(&mut self) {
+        if let Some((writes, _)) = self.live_ttls.filter(|it| it.1 <= self.latest_clock.as_millis())
+        {
             self.proposer.withdraw(writes);
         }
     }
@@ -362,6 +377,7 @@ impl WriteBatches {
         let mut batch = self.spares.take();
         (batch.route, batch.began, batch.new_ttls) = (route, cx.now, None);
         (batch.is_closed, batch.ceiling, batch.is_ceiling_awaited) = (false, None, false);
+        (batch.live_ttls, batch.latest_clock) = (None, WallMicros(0));
         batch.bytes.clear();
         batch.peers.clear();
         batch.proposer.reset(cx.network.topology.own(), rounds);
@@ -431,6 +447,7 @@ impl Paxos {
             || flags.has(OperationFlags::TRACE)
             // Only an operation can give an ADD an idempotency key.
             || (is_add && once.is_none())
+            || once.is_some_and(|it| cx.is_key_early(it))
             // A write that leaves its batch keeps no other flag.
             || (flags.has(OperationFlags::REPEATED) && expect == Expect::Absent)
             || key.len() + begun.value.len() > FOLLOWER_BYTES_MAX

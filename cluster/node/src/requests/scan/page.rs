@@ -16,7 +16,7 @@ use annulus_cluster::anti_entropy::Basis;
 use annulus_cluster::coordinator::digest;
 use annulus_engine::model::items::Direction;
 use annulus_engine::model::{
-    Dot, Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, TokenRange, Value,
+    Dot, Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, TokenRange, Value, WallMicros,
 };
 use annulus_net::server_connection::Charge;
 use annulus_net::wire::fields::{Level, Version};
@@ -27,6 +27,7 @@ use annulus_net::wire::status::Status;
 use crate::context::done::{Service, ServiceResult};
 use crate::context::serving::RequestKind;
 use crate::delivery::answer::Origin;
+use crate::requests::scan::listing::Trailer;
 
 /// Most keys of a local page, including deleted ones.
 const KEYS_MAX: usize = 16_384;
@@ -86,16 +87,19 @@ pub(crate) struct PeerPage<'a> {
     peer: NodeId,
     pub(crate) page: PageRef<'a>,
     omits_seen: bool,
+    pub(crate) clock: Option<WallMicros>,
 }
 
 impl<'a> PeerPage<'a> {
     pub(crate) fn decode(peer: NodeId, body: &'a [u8], request: &PageRequest) -> Option<Self> {
-        let (body, omits_seen) = match (request.basis.map(|it| it.basis), body) {
-            (None, page) | (Some(_), [page @ .., 0]) => (page, false),
-            (Some(Some(_)), [page @ .., 1]) => (page, true),
-            _ => return None,
+        let (body, Trailer { omits_seen, clock }) = match request.basis {
+            None => (body, Trailer::default()),
+            Some(sent) => {
+                Trailer::split(body).filter(|it| sent.basis.is_some() || !it.1.omits_seen)?
+            }
         };
-        Some(PeerPage { peer, page: PageRef::decode(body, request.namespace).ok()?, omits_seen })
+        let page = PageRef::decode(body, request.namespace).ok()?;
+        Some(PeerPage { peer, page, omits_seen, clock })
     }
 }
 
@@ -184,6 +188,7 @@ struct Summary {
     digest: Option<u64>,
     version: Version,
     is_deleted: bool,
+    expiry_ms: u64,
     agreement: Agreement,
 }
 
@@ -193,6 +198,7 @@ impl Summary {
             digest: digest(record).ok(),
             version: Version { timestamp: record.timestamp, dot: record.dot },
             is_deleted: record.kind == Kind::Delete,
+            expiry_ms: record.expiry_ms,
             agreement: Agreement::Version,
         }
     }
@@ -269,7 +275,7 @@ impl LocalPage {
             self.keys.iter().map(|(_, summary, part)| Copies::new(*summary, Some(part.clone())));
         let (mut local, mut remote) = (Vec::from_iter(local), BTreeMap::<Position, Copies>::new());
         let mut unconfirmed = 0;
-        for PeerPage { peer, page, omits_seen } in others {
+        for PeerPage { peer, page, omits_seen, .. } in others {
             let mut is_omitted = vec![*omits_seen; local.len()];
             for record in &page.records {
                 let (position, summary) =
@@ -340,6 +346,15 @@ impl Comparison {
             if copies.is_deleted_everywhere && copies.equal < self.replica_count {
                 copies.is_deleted_everywhere = copies.newest.timestamp <= purge_floor(*token);
             }
+        }
+    }
+
+    /// Makes the reply read the linearizable values that have expired by the `clock` of another replica, and not before
+    /// the own `horizon`.
+    pub(crate) fn doubt_expired(&mut self, horizon: WallMicros, clock: WallMicros) {
+        let times_ms = horizon.as_millis() + 1..=clock.as_millis();
+        for copies in self.local.iter_mut().filter(|it| times_ms.contains(&it.first.expiry_ms)) {
+            copies.equal = 0;
         }
     }
 }

@@ -144,7 +144,7 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
                         return clients.answer_page(cx, request.origin, local.page, next);
                     }
                     let mut body = local.page.into_body(next);
-                    body.push(local.omits_seen.into());
+                    listing::Trailer::append(cx, request.namespace, local.omits_seen, &mut body);
                     clients.answer(
                         cx,
                         request.origin,
@@ -187,6 +187,9 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
                 let bits = cx.map.partition_bits();
                 compared
                     .doubt_partial_deletes(&local, |it| tracking.purge_floor(it.partition(bits)));
+                if let Some(clock) = others.iter().filter_map(|it| it.clock).max() {
+                    compared.doubt_expired(cx.expiry_horizon.time(), clock);
+                }
             }
             let page = QuorumPage::new(&request, local, compared, page_of(cx, &request.scan()));
             let until = cx.now.after_nanos(request.deadline.nanos_since(cx.now) / 2);

@@ -8,7 +8,8 @@ use annulus_engine::model::{Dot, Instant, OriginId, Timestamp};
 use annulus_net::wire::fields::OnceId;
 
 use super::{
-    Body, Broken, MS, Message, NS, Op, PROMISED_US, Proposal, Rec, T, World, id, node_index,
+    Body, Broken, GRACE_US, MS, Message, NS, Op, PROMISED_US, Proposal, Rec, T, World, id,
+    node_index,
 };
 use crate::consensus::tests::history::{Call, CallResult, Operation};
 use crate::internal::{ClockUse, starts_too_early};
@@ -177,6 +178,7 @@ impl World {
     pub(super) fn note_proposed(&mut self, Proposal { rec, memory, .. }: &Proposal) {
         self.memories.insert(rec.stored, memory.clone());
         self.values.extend(rec.value.map(|value| (rec.version, value)));
+        self.expiries.extend(rec.value.map(|_| (rec.version, rec.expiry_ms)));
     }
 
     /// Appends a proposal to the own log if the promise still holds, and returns up to when it reserves ballots.
@@ -217,12 +219,14 @@ impl World {
         let Some(event) = op_of.event else { return };
         let value_of = |version: Option<Version>| version.map(|it| self.values[&it]);
         let is_fenced = ended == Ended::Forgotten && op_of.machine.fence().is_some();
+        let mut live = None;
         let result = match ended {
             Ended::Read { from, .. } => {
                 let read = op_of.whole.get(&from).copied().flatten();
                 let read = read.filter(|rec| rec.head().is_live(op_of.machine.evaluated_at()));
                 if let Some(Rec { value: Some(value), version, .. }) = read {
                     self.versions.insert(value, version);
+                    live = Some(version);
                 }
                 CallResult::Value(read.and_then(|rec| rec.value))
             }
@@ -231,13 +235,24 @@ impl World {
                 if let Some(value) = op_of.write.flatten() {
                     self.versions.insert(value, version);
                 }
+                if let Goal::Write(Expect::Version(replaced), _) = op_of.machine.goal() {
+                    live = Some(replaced);
+                }
                 CallResult::Made
             }
-            Ended::ConditionFalse(found) => CallResult::Value(value_of(found)),
+            Ended::ConditionFalse(found) => {
+                live = found;
+                CallResult::Value(value_of(found))
+            }
             Ended::NotStarted { .. } => CallResult::NotStarted,
             Ended::Forgotten if is_fenced => CallResult::NotStarted,
             Ended::MayBeApplied(_) | Ended::Forgotten | Ended::Mended => CallResult::Perhaps,
         };
+        if let Some(expiry_ms @ 1..) = live.map(|it| self.expiries[&it]) {
+            let is_late = self.history[event].invoked / 1000 > expiry_ms * 1000 + GRACE_US;
+            self.ttl_uses += 1;
+            self.late_ttl_uses += u64::from(is_late);
+        }
         if self.is_final_result(event, result, &op_of.machine)
             || (is_fenced && self.history[event].result == CallResult::Perhaps)
         {

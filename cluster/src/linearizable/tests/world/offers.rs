@@ -19,7 +19,9 @@ impl World {
             let remembers =
                 self.memories.get(&write.stored).is_some_and(|it| *it != Memory::default());
             let forgotten = if remembers { Timestamp::ZERO } else { write.stored.0 };
-            let ttl_start = (rec.expiry_ms > 0).then(|| self.moment(at).wall);
+            let reads_ttl =
+                reads_value && write.payload.0.accepted.head.is_some_and(|it| it.has_ttl());
+            let ttl_start = (rec.expiry_ms > 0 || reads_ttl).then(|| self.moment(at).wall);
             let terms = OfferTerms::new(write.stored, reads_value, forgotten, ttl_start);
             self.note_proposed(&proposal);
             if self.broken == Broken::OfferLast {
@@ -70,7 +72,7 @@ impl World {
         let message = Message { body: Body::Accept(rec, until), ..message };
         replica.accepted.push((replica.log.len(), message));
         self.blind_replacements += u64::from(stored > Some(terms.base));
-        if let Some(WallMicros(start_us)) = terms.ttl_start {
+        if let Some(WallMicros(start_us)) = terms.ttl_start.filter(|_| rec.expiry_ms > 0) {
             let event = self.replicas[from].ops.get(&op).and_then(|it| it.event);
             let is_early = |it: usize| start_us / 1000 < self.history[it].invoked / MS;
             self.ttl_proposals += 1;

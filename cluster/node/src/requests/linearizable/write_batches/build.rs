@@ -7,7 +7,7 @@ use std::io::Write as _;
 use annulus_cluster::internal::{BatchedWrite, may_batch};
 use annulus_cluster::linearizable::{Contents, Expect, Goal, value};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{RecordRef, Timestamp};
+use annulus_engine::model::{RecordRef, Timestamp, WallMicros};
 use annulus_engine::runtime::Runtime;
 
 use super::Batch;
@@ -25,6 +25,8 @@ pub(super) fn reads_value(goal: &Goal, is_add: bool) -> bool {
 pub(super) struct OwnRecord {
     /// For an ADD: the sum, and when it expires.
     sum: Option<(i64, Expiry)>,
+    /// If the write depends on a value with a TTL: its expiry time in milliseconds, and the clock by which it is live.
+    ttl: Option<(u64, WallMicros)>,
 }
 
 impl OwnRecord {
@@ -38,15 +40,16 @@ impl OwnRecord {
         contents: &mut Contents,
     ) -> Option<OwnRecord> {
         let clock = || (!cx.expiry_view().is_clock_unchecked).then_some(cx.wall);
-        if !contents.read(Timestamp::ZERO, record)
-            || !may_batch(goal, reads_value(goal, add.is_some()), contents, clock)
+        let reads_value = reads_value(goal, add.is_some());
+        if !contents.read(Timestamp::ZERO, record) || !may_batch(goal, reads_value, contents, clock)
         {
             return None;
         }
-        let Some(mut add) = *add else { return Some(OwnRecord { sum: None }) };
         let live = contents.accepted.head.as_ref().filter(|it| it.is_put);
+        let ttl = live.filter(|it| reads_value && it.has_ttl()).map(|it| (it.expiry_ms, cx.wall));
+        let Some(mut add) = *add else { return Some(OwnRecord { sum: None, ttl }) };
         let expiry = add.apply_to_record(live, record)?;
-        Some(OwnRecord { sum: Some((add.sum, expiry)) })
+        Some(OwnRecord { sum: Some((add.sum, expiry)), ttl })
     }
 }
 
@@ -69,7 +72,7 @@ impl Batch {
         );
         (payload.kind, payload.expiry_ms) =
             value::store_into(empty, expiry.at_ms, *version, memory, header);
-        payload.ttl_start = expiry.start();
+        payload.ttl_start = expiry.start().or(own.ttl.map(|it| it.1));
         if sum.is_some() || header.len() > payload.value.start - payload.key.end {
             let start = self.bytes.len() + header.len();
             self.bytes.resize(start, 0);
@@ -84,5 +87,10 @@ impl Batch {
         }
         payload.header = payload.value.start - header.len();
         self.bytes[payload.header..payload.value.start].copy_from_slice(header);
+        if let Some((expiry_ms, _)) = own.ttl {
+            let (writes, earliest_ms) = self.live_ttls.unwrap_or((0, expiry_ms));
+            self.live_ttls = Some((writes | 1 << at, earliest_ms.min(expiry_ms)));
+            self.withdraw_expired();
+        }
     }
 }

@@ -222,7 +222,10 @@ fn full_disk_refuses_a_put_and_accepts_a_delete() {
     node.cluster.nodes[0].disk.set_capacity(FULL_DISK_BYTES);
     node.cluster.run(2_500 * MS);
     assert_eq!(node.run(second).status, Status::FULL);
-    assert_eq!(node.run_direct(delete).status, Status::OK);
+    assert_eq!(node.run(delete).status, Status::OK);
+    // A full disk causes a flush, so only a key that no table contains needs no round.
+    assert_eq!(node.run_direct(Call { key: "new", ..second }).status, Status::FULL);
+    assert_eq!(node.run_direct(Call { key: "new", ..delete }).status, Status::OK);
     assert_eq!(node.value(KEY), None);
 }
 

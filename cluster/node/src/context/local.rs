@@ -144,7 +144,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 options: &delete.options,
             },
         };
-        if let Some(once) = write.options.once {
+        if let Some(once) = write.options.once.filter(|_| write.options.bounds().is_none()) {
             self.check_idempotency_key(write.namespace, once)?;
         }
         Ok(ResolvedOperation::Write(write))

@@ -8,7 +8,7 @@
 //! The rule needs nothing from other nodes. A node that was down or has joined learns of the erasure later, and so refuses
 //! more. A node that starts knows when it stored its schema.
 //!
-//! Invariant: a limit is kept on the monotonic clock, so it follows a correction of the wall clock.
+//! Invariant: a limit follows a correction of the wall clock forwards, but never backwards.
 
 use annulus_cluster::linearizable::once::{COPIES_US, LEAD_US_MAX, is_early};
 use annulus_engine::disk::Disk;
@@ -43,6 +43,8 @@ struct Erasure {
     noted_at: Instant,
     /// The limit is this many microseconds after `noted_at`, or before it if negative.
     margin_us: i64,
+    /// The limit on the wall clock as it was at `noted_at`.
+    limit_us: u64,
 }
 
 impl Erasure {
@@ -101,8 +103,9 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     pub(crate) fn predates_namespace(&self, namespace: NamespaceId, once: OnceId) -> bool {
         self.network.truncations.erasures.0.iter().any(|erasure| {
             let remaining_us = erasure.remaining_us(self.now);
+            let limit_us = self.wall.0.saturating_add_signed(remaining_us).max(erasure.limit_us);
             // A node that has just resumed from a pause does not know yet that its clock is behind.
-            (remaining_us > 0 || once.number <= self.wall.0.saturating_add_signed(remaining_us))
+            (remaining_us > 0 || once.number <= limit_us)
                 && self
                     .schema
                     .resolve(namespace)
@@ -144,16 +147,21 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         // Timestamps that are ahead of the clock admit keys too.
         let ahead_us = self.store.clock_last().wall().0.saturating_sub(self.wall.0).min(COPIES_US);
         let margin_us = (MARGIN_US + ahead_us).cast_signed().saturating_sub_unsigned(age_us);
+        let limit_us = self.wall.0.saturating_add_signed(margin_us);
         let erasures = &mut self.network.truncations.erasures.0;
         for scope in scopes {
             erasures.retain(|it| it.scope != scope);
-            erasures.push(Erasure { scope, noted_at: self.now, margin_us });
+            erasures.push(Erasure { scope, noted_at: self.now, margin_us, limit_us });
         }
     }
 
     /// The keys below their limits are no longer valid. Until then, every write with a key checks the list.
     pub(crate) fn forget_old_erasures(&mut self) {
-        let is_recent = |it: &Erasure| it.remaining_us(self.now) > -COPIES_US.cast_signed();
+        let is_recent = |it: &Erasure| {
+            let is_clock_behind = self.wall.0 <= it.limit_us.saturating_add(COPIES_US);
+            let kept_us = if is_clock_behind { 2 * COPIES_US } else { COPIES_US };
+            it.remaining_us(self.now) > -kept_us.cast_signed()
+        };
         self.network.truncations.erasures.0.retain(is_recent);
     }
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use annulus_net::client::{BlockingNamespace, Error, WriteOptions};
+use annulus_net::client::{BatchOperation, BlockingNamespace, Error, WriteOptions};
 use annulus_net::wire::Status;
 use annulus_net::wire::fields::Condition;
 use annulus_net::wire::hello::{Hello, Mode};
@@ -141,4 +141,28 @@ fn backup_of_an_lww_default_restores_into_a_new_or_a_converted_one() {
     let listed = fresh.cli(&words("ns list --json")).json();
     assert_eq!(listed["namespaces"][0]["ttl_ms"], 86_400_000);
     assert_eq!(listed["changes_ms"]["default"], 3_600_000);
+}
+
+/// Each of these deletes holds a task while it reads the siblings, and a shard has fewer tasks.
+#[test]
+fn burst_of_sibling_deletes_ends() {
+    let dir = scratch();
+    let nodes = Nodes::start_with(dir.path(), 3, &[], &["--partition-bits=8"]);
+    create_namespace(|| nodes.cli(1, &words("ns create carts --mode siblings")));
+    let stores = Vec::from_iter((0..10).map(|_| nodes.namespace(1, "carts")));
+    std::thread::scope(|scope| {
+        for (client, store) in stores.iter().enumerate() {
+            scope.spawn(move || {
+                let mut deletes = Vec::from_iter((0..1000).map(|number| BatchOperation::Delete {
+                    key: format!("{client}-{number}").into_bytes(),
+                    options: WriteOptions::default(),
+                }));
+                eventually("all keys are deleted", Duration::from_mins(1), || {
+                    let mut results = store.batch(&deletes, None).into_iter();
+                    deletes.retain(|_| results.next().unwrap().is_err());
+                    deletes.is_empty()
+                });
+            });
+        }
+    });
 }

@@ -69,6 +69,8 @@ pub(crate) struct Attempt {
     pub(crate) is_counted: bool,
     /// Whether it is another replica's request for the listing of a page.
     pub(crate) is_listing: bool,
+    /// Whether it is a step of a request that has begun and holds a task. It must not wait behind requests that need that task.
+    pub(crate) is_step: bool,
 }
 
 impl Attempt {
@@ -89,6 +91,7 @@ impl Attempt {
             has_record: None,
             is_counted,
             is_listing: false,
+            is_step: false,
         }
     }
 }
@@ -106,6 +109,7 @@ pub(crate) struct LaneId {
     pub(crate) levels: [u8; 3],
     pub(crate) kind: RequestKind,
     pub(crate) is_conditional: bool,
+    pub(crate) is_step: bool,
 }
 
 impl LaneId {

@@ -138,7 +138,8 @@ pub(crate) fn admit<D: Disk, R: Runtime>(
     }
     let must_wait = match waited {
         None => {
-            !cx.queue.is_empty() && cx.queue.has_earlier(request.lane(cx, attempt), request.key(cx))
+            let key = || request.key(cx).filter(|_| !attempt.is_step);
+            !cx.queue.is_empty() && cx.queue.has_earlier(request.lane(cx, attempt), key())
         }
         // Its reply was estimated before the reads under way found their values.
         Some(_) => {
@@ -192,7 +193,7 @@ pub(crate) fn wait<D: Disk, R: Runtime>(
         DataRequest::Scan(scan, _) => (Opcode::Scan, scan.to_vec().into()),
         DataRequest::Changes(changes) => (Opcode::Changes, changes.to_vec().into()),
     };
-    let (lane, key) = (request.lane(cx, &attempt), request.key(cx));
+    let (lane, key) = (request.lane(cx, &attempt), request.key(cx).filter(|_| !attempt.is_step));
     let (schema_epoch, latest_begin) = (cx.schema.generation(), latest_begin(&attempt));
     let queued = QueuedRequest { origin, attempt, key, schema_epoch, latest_begin, opcode, body };
     cx.queue.push_back(&cx.watched.memory, lane, queued);
@@ -263,6 +264,7 @@ impl DataRequest<'_> {
         let replicas = cx.network.topology.replicas(token.partition(cx.map.partition_bits()));
         let mix = |hash: u64, it: &NodeId| hash.wrapping_mul(1_000_003).wrapping_add(it.0.into());
         let (replicas, namespace) = (replicas.iter().fold(0, mix), attempt.namespace);
-        LaneId { reason, part: 0, replicas, namespace, levels, kind, is_conditional }
+        let is_step = attempt.is_step;
+        LaneId { reason, part: 0, replicas, namespace, levels, kind, is_conditional, is_step }
     }
 }

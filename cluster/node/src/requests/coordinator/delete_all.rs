@@ -29,7 +29,7 @@ use crate::Replication;
 use crate::accounting::timing::Label;
 use crate::context::done::{Service, ServiceResult};
 use crate::context::responder::Responder;
-use crate::context::wait_queue::Blocked;
+use crate::context::wait_queue::{Attempt, Blocked};
 use crate::context::{Context, TASKS_MAX};
 use crate::delivery::answer::{Answer, Origin};
 use crate::delivery::reply::Target;
@@ -38,6 +38,7 @@ use crate::metadata::namespaces::{
     Availability, Level as NamespaceLevel, Mode, Namespace, QuorumRule,
 };
 use crate::metrics::Stage;
+use crate::requests::admission::admit::{self, DataRequest};
 use crate::timeouts::ALL_REPLICAS_NANOS;
 
 const TOO_FEW: &str = "cannot delete all siblings: replicas that may have some of them cannot be read; start the \
@@ -151,7 +152,12 @@ impl Replication {
         };
         let ((sender, receiver), mut answer) = (oneshot::channel(), None);
         let target = Target::Held(&mut answer, Origin::Task(sender));
-        self.coordinate(cx, target, deadline, delete.hops, request);
+        let mut attempt = Attempt::new(cx.now, request.namespace(), deadline, delete.hops);
+        // The delete has passed the limit on tombstones already.
+        (attempt.is_step, attempt.has_record) = (true, Some(true));
+        if let Err(blocked) = self.begin_request(cx, target, &mut attempt, request) {
+            admit::wait(cx, DataRequest::Key(request), attempt, blocked);
+        }
         let at_once = answer.map(|(_, status, body)| (status, body.value().to_vec()));
         cx.spawn(async move {
             let reply = receiver.await.ok().or(at_once);

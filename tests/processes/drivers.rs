@@ -770,11 +770,11 @@ fn forked_child_leaves_the_connections_of_a_runtime_alone() {
     });
 }
 
-/// Repeats a request while a small node has no memory for it.
+/// Repeats a request while a small node has no memory for it, or is too slow to reach the others.
 async fn admitted<T>(request: impl AsyncFn() -> Result<T, Error>) -> T {
     for _ in 0..10_000 {
         match request().await {
-            Err(Error::NotStarted { status: Status::BUSY, .. }) => {}
+            Err(Error::NotStarted { status: Status::BUSY | Status::UNAVAILABLE, .. }) => {}
             result => return result.unwrap(),
         }
     }

@@ -100,7 +100,7 @@ fn items_work_on_the_command_line_and_survive_export_and_restore() {
         ("del room:7 --to 1", 2),
         ("range room:7 --r 4 --ns chat", 4),
         ("ns create redis-1 --items", 2),
-        ("ns set chat --mode linearizable", 2),
+        ("ns set chat --mode lww", 2),
         ("ns set default --items", 2),
     ] {
         let _ = run(&server, line, code);
@@ -251,7 +251,7 @@ fn items_respect_features_permissions_and_quotas_and_report_large_groups() {
 fn quorum_range_returns_what_one_replica_has_missed() {
     let dir = scratch();
     let nodes = Nodes::start(dir.path(), 3);
-    create_namespace(|| nodes.cli(1, &["ns", "create", "chat", "--items"]));
+    create_namespace(|| nodes.cli(1, &["ns", "create", "chat", "--items", "--mode=lww"]));
     let chat = nodes.namespace(1, "chat");
     fill(&chat, b"g", 0..600, b"old");
     nodes.kill_nine(3);

@@ -33,8 +33,8 @@ pub(super) fn run(arguments: NsArguments) -> Outcome {
             print_notice(&format!("created {}", change.name));
             if change.mode.is_none() && reply["mode"] == "lww" {
                 print_error(&format!(
-                    "`{}` has the mode `lww`, because a linearizable namespace requires a majority for every request; \
-                     a cluster refuses conditions in it",
+                    "`{}` has the mode `lww`, because a setting allows requests without a majority, or the node runs \
+                     an earlier release; a cluster refuses conditions in it",
                     change.name
                 ));
             }

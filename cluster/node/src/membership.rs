@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! gossip, clock        which nodes are alive, and how far their clocks differ
+//! pledge               whether a node may have the only copy of a write
 //! conditions           the input of the cluster's health
 //! consensus, settings  decide and spread the schema and the topology
 //! truncation           switches the nodes to a namespace's new ID
@@ -12,6 +13,7 @@ pub(crate) mod clock;
 pub(crate) mod conditions;
 pub(crate) mod consensus;
 pub(crate) mod gossip;
+mod pledge;
 pub(crate) mod rebalance;
 pub(crate) mod settings;
 pub(crate) mod truncation;

@@ -123,7 +123,7 @@ fn node_that_was_down_during_a_truncation_or_a_drop_applies_no_write_again() {
     }
 }
 
-/// Such a key could not be told from that of a write after the next truncation.
+/// Such a key could not be distinguished from that of a write after the next truncation.
 #[test]
 fn idempotency_key_from_the_future_is_refused() {
     for mut script in Script::all(REGISTERS) {

@@ -22,7 +22,7 @@ use crate::delivery::mesh::Message;
 use crate::forward::Forwards;
 use crate::health::{Fault, Faults, Traffic};
 use crate::membership::clock::Clock;
-use crate::membership::rebalance::sole_copies::Pledge;
+use crate::membership::pledge::Pledge;
 use crate::metrics::{DiskLevel, ShardSnapshot};
 use crate::peers::links::Lane;
 use crate::timeouts::{MEMBERS_NANOS, MEMBERS_RETRY_NANOS};

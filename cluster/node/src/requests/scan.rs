@@ -11,6 +11,7 @@ mod page;
 pub(crate) mod quorum;
 mod range;
 mod replicas;
+mod trailer;
 
 use annulus_cluster::anti_entropy::Tracking;
 use annulus_engine::disk::Disk;

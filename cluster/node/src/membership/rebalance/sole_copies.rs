@@ -28,33 +28,13 @@ use crate::context::Context;
 use crate::delivery::mesh::Message;
 use crate::health::is_replaced;
 use crate::membership::gossip::{Gossip, faults_in};
+use crate::membership::pledge::Pledge;
 use crate::membership::rebalance::moves::PLANNER_SHARD;
 use crate::metadata::namespaces::{Level, Mode, Namespace, Schema};
 use crate::timeouts::{ABSENCE_CHECK_NANOS, EXCHANGE_NANOS, MEMBERS_NANOS};
 
 /// Partitions that are compared in one step, well below a microsecond each.
 const COMPARED_AT_ONCE: usize = 1024;
-
-/// What a node reports about its writes. The number contains its bits in gossip, which no fault uses.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[repr(u64)]
-pub(crate) enum Pledge {
-    /// It may have the only copy of a write. Earlier releases always report this.
-    #[default]
-    None = 0,
-    /// It has just started, and keeps the pledge of its last run, if it had made one.
-    Unchanged = 1 << 38,
-    Made = 1 << 39,
-}
-
-impl Pledge {
-    pub(crate) const BITS: u64 = Pledge::Unchanged as u64 | Pledge::Made as u64;
-
-    fn of(view: &MemberView) -> Pledge {
-        let is_reported = |it: &Pledge| view.health.oldest_hint & Pledge::BITS == *it as u64;
-        [Pledge::Unchanged, Pledge::Made].into_iter().find(is_reported).unwrap_or_default()
-    }
-}
 
 /// Why a node may have the only copy of an acknowledged write.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -153,7 +133,7 @@ impl SoleCopies {
                     && view.heartbeat > 0
                     && at.after_nanos(view.heartbeat_age_nanos) <= cx.now
             };
-            self.withdrawn_at = Some(at).filter(|_| !gossip.views().iter().any(is_later));
+            self.withdrawn_at = (!gossip.views().iter().any(is_later)).then_some(at);
         }
         self.needs_second_node = self.obstacle.is_none() && self.withdrawn_at.is_some();
         if is_enabled && self.obstacle.is_none() {

@@ -22,8 +22,7 @@ use annulus_redis::request::{Arguments, OwnedArguments};
 use annulus_redis::table::{COMMANDS, Verb};
 
 use crate::context::Context;
-use crate::redis::changes::key_command::KeyCommand;
-use crate::redis::changes::operation::plain_set;
+use crate::redis::changes::key_command::{KeyCommand, plain_set};
 use crate::redis::changes::watch;
 use crate::redis::input;
 

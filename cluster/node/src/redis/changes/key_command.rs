@@ -4,7 +4,8 @@
 //! may write. So the arguments are all that another shard or node needs to run it. The exception is the script of a user
 //! without the permission `write`: it counts as a read, so its change is never sent to another shard.
 
-use annulus_redis::change::{Call, Entry, apply};
+use annulus_redis::change::{Call, Entry, SetOptions, apply};
+use annulus_redis::expiry::Unit;
 use annulus_redis::internal::extended::ExtendedVerb;
 use annulus_redis::internal::lookup::{self, TableEntry};
 use annulus_redis::internal::script::{self, Ending, Writes};
@@ -103,5 +104,30 @@ impl KeyCommand {
         }
         started.note(arguments, now_ms, entry.expiry_ms);
         Ending::Completed
+    }
+}
+
+/// The options of a valid command that stores a string and does not return or keep anything of the old value, and
+/// the index of the string.
+#[inline]
+pub(crate) fn plain_set(
+    verb: Verb,
+    arguments: Arguments<'_>,
+    now_ms: u64,
+) -> Option<(SetOptions, usize)> {
+    match verb {
+        Verb::Set => {
+            let options = SetOptions::parse(&arguments, now_ms).ok()?;
+            (!options.if_present && !options.gets && !options.keeps_ttl).then_some((options, 2))
+        }
+        Verb::Setnx | Verb::Msetnx => {
+            Some((SetOptions { if_absent: true, ..SetOptions::default() }, 2))
+        }
+        Verb::Setex | Verb::Psetex => {
+            let unit = Unit { is_seconds: verb == Verb::Setex, is_moment: false };
+            let expiry_ms = unit.moment(arguments.get(2), now_ms).ok().filter(|it| *it > now_ms)?;
+            Some((SetOptions { expiry_ms: Some(expiry_ms), ..SetOptions::default() }, 3))
+        }
+        _ => None,
     }
 }

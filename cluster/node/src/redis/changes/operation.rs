@@ -11,10 +11,6 @@ use annulus_net::wire::fields::{Condition, Level, OnceId, OperationFlags};
 use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
 use annulus_net::wire::response::{self, Failure};
 use annulus_net::wire::status::{Class, Status};
-use annulus_redis::change::SetOptions;
-use annulus_redis::expiry::Unit;
-use annulus_redis::request::Arguments;
-use annulus_redis::table::Verb;
 
 use crate::context::Context;
 use crate::context::idempotency::InternalWriter;
@@ -185,31 +181,6 @@ pub(crate) fn error_of(failure: &Failure<'_>) -> String {
         (Status::OLD_ID, _) | (_, Class::NotStarted) => format!("TRYAGAIN {text}"),
         (_, Class::MayBeApplied) => format!("UNCERTAIN the write may have happened: {text}"),
         _ => format!("ERR {text}"),
-    }
-}
-
-/// The options of a valid command that stores a string and does not return or keep anything of the old value, and
-/// the index of the string.
-#[inline]
-pub(crate) fn plain_set(
-    verb: Verb,
-    arguments: Arguments<'_>,
-    now_ms: u64,
-) -> Option<(SetOptions, usize)> {
-    match verb {
-        Verb::Set => {
-            let options = SetOptions::parse(&arguments, now_ms).ok()?;
-            (!options.if_present && !options.gets && !options.keeps_ttl).then_some((options, 2))
-        }
-        Verb::Setnx | Verb::Msetnx => {
-            Some((SetOptions { if_absent: true, ..SetOptions::default() }, 2))
-        }
-        Verb::Setex | Verb::Psetex => {
-            let unit = Unit { is_seconds: verb == Verb::Setex, is_moment: false };
-            let expiry_ms = unit.moment(arguments.get(2), now_ms).ok().filter(|it| *it > now_ms)?;
-            Some((SetOptions { expiry_ms: Some(expiry_ms), ..SetOptions::default() }, 3))
-        }
-        _ => None,
     }
 }
 

@@ -29,7 +29,7 @@ use crate::frontend::entry;
 use crate::metadata::redis::namespace_of;
 use crate::metadata::users::right;
 use crate::redis::RedisHandler;
-use crate::redis::changes::operation::plain_set;
+use crate::redis::changes::key_command::plain_set;
 use crate::redis::connection::session::RedisSession;
 use crate::redis::connection::transaction::{Transaction, selected_database};
 use crate::redis::error::CommandError;

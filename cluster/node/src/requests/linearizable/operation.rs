@@ -175,7 +175,7 @@ pub(super) struct Operation {
     /// Operations with greater IDs have arrived too late for its round; 0 until it is the first in its queue.
     pub(super) serves_up_to: u64,
     /// The same for its last ASK, whose replies carry the clocks of the replicas; 0 if it has sent none.
-    pub(super) asked_up_to: u64,
+    pub(super) clocks_up_to: u64,
     /// Its proposal that has riders.
     pub(super) shared: Option<Version>,
     pub(super) inclusions: SmallVec<Inclusion, 1>,
@@ -241,7 +241,7 @@ impl Operation {
             derived: None,
             kept_value: None,
             serves_up_to: 0,
-            asked_up_to: 0,
+            clocks_up_to: 0,
             shared: None,
             inclusions: SmallVec::new(),
             is_overtaken: false,
@@ -278,7 +278,7 @@ impl Operation {
         (self.is_ready, self.due, self.trace, self.log_refusal) = (false, None, None, None);
         (self.has_met_busy, self.has_met_restart, self.has_read_failed) = (false, false, false);
         (self.serves_up_to, self.shared, self.is_overtaken) = (0, None, false);
-        self.asked_up_to = 0;
+        self.clocks_up_to = 0;
         self.inclusions = SmallVec::new();
         recycle(&mut self.request);
         self.proposal.clear();

@@ -69,7 +69,7 @@ impl Operation {
         if !head.is_some_and(Head::has_ttl) || cx.network.topology.is_alone() {
             return Some(cx.wall);
         }
-        (id <= self.asked_up_to).then(|| self.machine.latest_time(cx.wall))
+        (id <= self.clocks_up_to).then(|| self.machine.latest_time(cx.wall))
     }
 
     /// The proposal that has applied the write as this version, if it was shared or has a sum.

@@ -204,7 +204,7 @@ impl Paxos {
         let (last_id, operation) = (self.operations.last_id(), &mut self.operations[slot]);
         // The first operation of a queue sends all requests of a round at once.
         if operation.serves_up_to > 0 {
-            (operation.serves_up_to, operation.asked_up_to) = (last_id, last_id);
+            (operation.serves_up_to, operation.clocks_up_to) = (last_id, last_id);
         }
         let what = if ballot == Timestamp::ZERO { Subject::State } else { Subject::Promise };
         operation.note(|trace| trace.request_sent(cx.now, to, what));

@@ -11,60 +11,16 @@
 use annulus_cluster::anti_entropy::{Basis, Tracking};
 use annulus_engine::Result;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{
-    NamespaceId, PartitionId, RecordRef, SeenSet, Timestamp, TokenRange, WallMicros,
-};
+use annulus_engine::model::{PartitionId, RecordRef, SeenSet, Timestamp, TokenRange};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{RangeRequest, ScanRequest, Shard};
 
 use crate::context::Context;
 use crate::delivery::answer::Sender;
 use crate::lifecycle::SafetyRule;
-use crate::metadata::namespaces::Mode;
 use crate::metadata::upgrade::Feature;
 use crate::replica::basis::{has_merged, seen_by_reader};
 use crate::requests::scan::page::{PageBasis, Position};
-
-/// The bits of a listing's last byte.
-const OMITS_SEEN: u8 = 1;
-const HAS_CLOCK: u8 = 2;
-
-/// What follows the page of a listing.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Trailer {
-    pub(super) omits_seen: bool,
-    pub(super) clock: Option<WallMicros>,
-}
-
-impl Trailer {
-    /// Turns the page of this replica into a listing.
-    pub(super) fn append<D: Disk, R: Runtime>(
-        cx: &Context<D, R>,
-        namespace: NamespaceId,
-        omits_seen: bool,
-        body: &mut Vec<u8>,
-    ) {
-        let mut bits = if omits_seen { OMITS_SEEN } else { 0 };
-        if cx.schema.has(Feature::ListingClocks)
-            && cx.schema.resolve(namespace).is_some_and(|it| it.mode == Mode::Linearizable)
-        {
-            body.extend_from_slice(&cx.wall.0.to_le_bytes());
-            bits |= HAS_CLOCK;
-        }
-        body.push(bits);
-    }
-
-    /// Returns the page of a listing, and the rest.
-    pub(super) fn split(body: &[u8]) -> Option<(&[u8], Trailer)> {
-        let (bits, page) = body.split_last().filter(|it| *it.0 <= OMITS_SEEN | HAS_CLOCK)?;
-        let omits_seen = bits & OMITS_SEEN != 0;
-        if bits & HAS_CLOCK == 0 {
-            return Some((page, Trailer { omits_seen, clock: None }));
-        }
-        let (page, clock) = page.split_last_chunk()?;
-        Some((page, Trailer { omits_seen, clock: Some(WallMicros(u64::from_le_bytes(*clock))) }))
-    }
-}
 
 /// Call it before the local read. Unlike a get, a page also profits without tables, because fewer keys are sent.
 pub(super) fn take_basis<D: Disk, R: Runtime>(

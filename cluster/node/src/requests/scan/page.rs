@@ -27,7 +27,7 @@ use annulus_net::wire::status::Status;
 use crate::context::done::{Service, ServiceResult};
 use crate::context::serving::RequestKind;
 use crate::delivery::answer::Origin;
-use crate::requests::scan::listing::Trailer;
+use crate::requests::scan::trailer::Trailer;
 
 /// Most keys of a local page, including deleted ones.
 const KEYS_MAX: usize = 16_384;

@@ -37,6 +37,7 @@ use crate::replica::basis;
 use crate::requests::scan::page::{
     LocalPage, PageRequest, PageStep, PeerPage, Quorum, QuorumPage, RawReply, ScanResult,
 };
+use crate::requests::scan::trailer::Trailer;
 use crate::requests::scan::{listing, page_of, range, retry_page};
 use crate::timeouts::{PAGE_RETRY_NANOS, PAGE_WAIT_NANOS};
 
@@ -144,7 +145,7 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
                         return clients.answer_page(cx, request.origin, local.page, next);
                     }
                     let mut body = local.page.into_body(next);
-                    listing::Trailer::append(cx, request.namespace, local.omits_seen, &mut body);
+                    Trailer::append(cx, request.namespace, local.omits_seen, &mut body);
                     clients.answer(
                         cx,
                         request.origin,

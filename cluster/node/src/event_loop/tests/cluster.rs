@@ -306,7 +306,8 @@ fn write_to_new_namespace_waits_for_schema_at_its_replicas() {
 fn request_for_unknown_namespace_is_refused_before_deadline() {
     let mut cluster = Cluster::new(3);
     let mut schema = cluster.nodes[0].services.schema();
-    let id = schema.create("new", &Settings::default(), Compression::Lz4).unwrap();
+    let lww = Settings { mode: Some(namespaces::Mode::Lww), ..Settings::default() };
+    let id = schema.create("new", &lww, Compression::Lz4).unwrap();
     cluster.isolated.insert(1);
     cluster.nodes[0].services.set(schema);
     cluster.turn();

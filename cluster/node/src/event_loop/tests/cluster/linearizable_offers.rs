@@ -218,14 +218,14 @@ fn blind_write_reads_no_disk_once_the_key_remembers_nothing() {
 
 #[test]
 fn blind_write_keeps_the_idempotency_keys_that_may_still_be_retried() {
-    for (lead_s, age_s) in [(0, 29), (20, 40)] {
+    for (lead_ms, age_ms) in [(0, 29_000), (900, 30_300)] {
         let (mut cluster, keys) = prepared(finalized(3));
         cluster.run(61 * SECOND);
-        let retried = with_id(&cluster, 1, lead_s * 1_000_000);
+        let retried = with_id(&cluster, 1, lead_ms * 1000);
         let first = put_all(&mut cluster, 1, &keys, retried);
         cluster.run(100 * MS);
         flush_all(&mut cluster);
-        cluster.run(age_s * SECOND);
+        cluster.run(age_ms * MS);
         let later = put_all(&mut cluster, 1, &keys, WriteOptions::default());
         assert_eq!(put_all(&mut cluster, 1, &keys, retried), first);
         assert_eq!(stored(&cluster, 2, &keys), later);
@@ -381,7 +381,9 @@ fn blind_offer_never_revives_the_idempotency_key_of_an_overruled_write() {
     // A trace makes the write take two rounds, so that only its proposer logs it.
     let flags = OperationFlags::default().with(OperationFlags::TRACE);
     let loser =
-        WriteOptions { condition: Condition::IfAbsent, flags, ..with_id(&cluster, 1, 20_000_000) };
+        WriteOptions { condition: Condition::IfAbsent, flags, ..with_id(&cluster, 1, 900_000) };
+    // Only its lead keeps the idempotency key valid for this long.
+    let late = cluster.executor.runtime().now().after_nanos(30_300 * MS);
     let ids = begin_puts(&mut cluster, 1, key, loser);
     let is_accept = |(_, bytes): &(PeerShard, Vec<u8>)| {
         matches!(PeerMessage::decode(bytes), Ok(PeerMessage::KeyAccept { .. }))
@@ -395,7 +397,7 @@ fn blind_offer_never_revives_the_idempotency_key_of_an_overruled_write() {
     assert_eq!(statuses(&mut cluster, &ids), [Status::MAY_BE_APPLIED]);
     assert_eq!([1, 2].map(|node| stored(&cluster, node, key).len()), [1, 0]);
     put_all(&mut cluster, 2, key, if_absent());
-    cluster.run(32 * SECOND);
+    cluster.run(late.nanos_since(cluster.executor.runtime().now()));
     cluster.isolated.clear();
     cluster.meet();
     cluster.run(200 * MS);

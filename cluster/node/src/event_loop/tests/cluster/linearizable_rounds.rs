@@ -289,8 +289,9 @@ fn add_keeps_the_expiry_and_refuses_other_values() {
             (i64::MIN, Ttl::Never),
         ]
         .map(|it| busy.add(it.0, it.1));
-        // The second one is overtaken while it would overflow.
-        assert_eq!(busy.sums(&ids), [Ok(5), Ok(i64::MAX - 2), Ok(-2), Err(Status::OVERFLOW)]);
+        // In a cluster, the second one is overtaken while it would overflow.
+        let second = if nodes == 1 { Err(Status::OVERFLOW) } else { Ok(i64::MAX - 2) };
+        assert_eq!(busy.sums(&ids), [Ok(5), second, Ok(-2), Err(Status::OVERFLOW)]);
         assert_eq!(busy.get().2, expiry_ms);
         busy.cluster.run(200 * MS);
         let ids = busy.add_ones(1);

@@ -87,7 +87,8 @@ fn outcome(reason: WaitReason, event: Event) -> Status {
     let (token, namespace) = (Token::of(DEFAULT, b"k", 3), server.cx.schema.current_id(DEFAULT));
     let other = Condition::IfVersion(Default::default());
     let condition = if reason == WaitReason::Room { other } else { Condition::Always };
-    let options = WriteOptions { condition, ..WriteOptions::default() };
+    let flags = PLAIN.with_if(reason == WaitReason::Room, OperationFlags::STALE_OK);
+    let options = WriteOptions { condition, flags, ..WriteOptions::default() };
     let delete = Operation::Delete(Delete { token, namespace, key: b"k", options });
     let deadline =
         server.cx.now.after_nanos(if event == Event::Deadline { 100 * MS } else { 5_000 * MS });
@@ -146,6 +147,7 @@ fn scan_and_write_wait_for_the_disk_on_one_node_and_on_three() {
         occupy_tasks(&cluster);
         let Operation::Put(mut put) = put_of(0, "k", PLAIN) else { unreachable!() };
         put.options.condition = Condition::IfAbsent;
+        put.options.flags = PLAIN.with(OperationFlags::STALE_OK);
         let requests = [scan_of(DEFAULT, 0), encode(&Operation::Put(put))];
         for request in requests.map(|(opcode, body)| cluster.begin(1, opcode, body)) {
             assert_eq!(message_of(&cluster.wait(1, request)), "", "{count} nodes");

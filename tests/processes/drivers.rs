@@ -770,11 +770,11 @@ fn forked_child_leaves_the_connections_of_a_runtime_alone() {
     });
 }
 
-/// Repeats a request while a small node has no memory for it, or is too slow to reach the others.
+/// Repeats a request while a small node has no memory for it.
 async fn admitted<T>(request: impl AsyncFn() -> Result<T, Error>) -> T {
     for _ in 0..10_000 {
         match request().await {
-            Err(Error::NotStarted { status: Status::BUSY | Status::UNAVAILABLE, .. }) => {}
+            Err(Error::NotStarted { status: Status::BUSY, .. }) => {}
             result => return result.unwrap(),
         }
     }
@@ -785,6 +785,7 @@ async fn admitted<T>(request: impl AsyncFn() -> Result<T, Error>) -> T {
 fn client_on_a_runtime_survives_a_lost_node_and_the_end_of_the_runtime() {
     let dir = scratch();
     let nodes = crate::support::nodes::Nodes::start(dir.path(), 3);
+    crate::support::server::make_default_sloppy(|arguments| nodes.cli(1, arguments));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let options = options(nodes.client_address(1));
     let connecting = annulus_client::Client::connect_on_runtime(

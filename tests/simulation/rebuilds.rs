@@ -373,8 +373,13 @@ fn rebuild_does_not_restore_siblings_that_a_readable_write_has_replaced() {
     write(&mut cluster, 1, 0..KEYS, put(SIBLINGS));
     flush(&mut cluster);
     cluster.network().partition(&[0].into(), 3);
-    let delete = PlannedCall { verb: Verb::Delete, level: Level::Count(1), ..put(SIBLINGS) };
-    write(&mut cluster, 0, 0..KEYS, delete);
+    let alone = PlannedCall { level: Level::Count(1), with_context: true, ..put(SIBLINGS) };
+    let read_and_delete =
+        |key| [Verb::Get, Verb::Delete].map(|verb| PlannedCall { key, verb, ..alone });
+    cluster.begin_calls(0, (0..KEYS).flat_map(read_and_delete).collect());
+    wait(&mut cluster, "the deletes end", SimCluster::are_clients_idle);
+    let writes = events(&cluster, SIBLINGS).iter().filter(|it| it.receipt().is_some());
+    assert_eq!(writes.count(), 2 * KEYS as usize);
     destroy_tables(&mut cluster, 0);
     cluster.start(0);
     wait(&mut cluster, "the damage is found", |it| it.is_up(0) && is_damaged(it, 0));

@@ -436,7 +436,7 @@ fn batch_with_a_short_hashed_key_is_refused() {
 fn flags_invalid_for_the_opcode_are_refused() {
     let key = b"12345678";
     for (verb, allowed) in
-        [(3u8, 0b1110_0000_1111u16), (4, 0b1111_0001_1111_1111), (5, 0b111_0001_1010_1111)]
+        [(3u8, 0b1110_0000_1111u16), (4, 0b1111_0101_1111_1111), (5, 0b111_0101_1010_1111)]
     {
         for bit in 0..16 {
             let flags = 1u16 << bit;
